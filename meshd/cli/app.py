@@ -82,7 +82,7 @@ def _start() -> None:
 
 app.command("run", short_help="Download a model, load it and chat.")(run_model.run)
 app.command("search", short_help="Find models, and see which fit the room.")(search.search)
-app.command("show", short_help="Show a model's size, context, capabilities and licence.")(show.show)
+app.command("show", short_help="Show a model's size, context length, capabilities and licence.")(show.show)
 app.command("list")(list_models.list_models)
 app.command("ls", hidden=True)(list_models.list_models)
 app.command("ps")(ps.ps)
@@ -94,7 +94,7 @@ app.command("launch", short_help="Start Claude Code, Codex, opencode or aider on
 app.command("invite", short_help="Invite a device to the room, or share a chat link.")(invite.invite)
 app.command("join", short_help="Join a room with an invite.")(invite.join)
 app.command("doing", hidden=True)(invite.doing)
-app.command("leave", short_help="Leave the room, and forget its key.")(lifecycle.leave)
+app.command("leave", short_help="Leave the room, and forget the room's mesh key.")(lifecycle.leave)
 app.command("logs", short_help="Print the log of this or another node.")(lifecycle.logs)
 app.command("restart", short_help="Restart this device's node.")(lifecycle.restart)
 app.command("upgrade", short_help="Upgrade this device, or the whole room.")(upgrade.upgrade)
@@ -102,7 +102,7 @@ app.command("install", short_help="Install an inference engine: gguf (llama.cpp)
 app.command("uninstall", short_help="Remove meshd from this device.")(install.uninstall)
 app.command("peers")(tables.peers)
 app.command("hive")(tables.hive)
-app.command("routes", short_help="Show the routes through the nodes, and their speed.")(tables.routes)
+app.command("routes", short_help="Show which nodes requests pass through, and how fast.")(tables.routes)
 app.command("status")(tables.status)
 app.command("wait", short_help="Wait until the room is ready.")(control.wait)
 app.command("pull", short_help="Download a model, or import a file.")(pull.pull)
@@ -115,7 +115,7 @@ app.command("qspec", hidden=True)(qspec.qspec)
 app.command("bench", short_help="Measure the room's latency and throughput.")(bench.bench)
 app.command("selftest", short_help="Test this device's engine and GPUs, and print a report.")(selftest.selftest)
 app.command("elect", hidden=True)(plan.elect)
-app.command("plan", short_help="Preview how a model would be sharded across devices.")(plan.plan)
+app.command("plan", short_help="Preview how a model would be split across devices.")(plan.plan)
 app.command("drain")(control.drain)
 app.command("resume")(control.resume)
 app.command("doctor")(doctor.doctor)
@@ -146,7 +146,7 @@ def _usage_hint(command: str, message: str, takes: Collection[str]) -> str:
     if option and command == "meshd launch":
         return ": the agent's own flags go after --"
     if option and option[1] == "--url" and "--state-dir" in takes:
-        return ": it works on the files of this device, so run it there; a node is given as --state-dir DIR"
+        return ": this command works on the files of this device, so run it there; a node is given as --state-dir DIR"
     found = re.search(r"unexpected extra argument.*? \((.+)\)$", message)
     return _extra_argument_hint(command, found[1], takes) if found else ""
 

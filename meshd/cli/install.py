@@ -51,7 +51,7 @@ def install(
     auto installs whichever is quickest: a prebuilt llama.cpp, else torch."""
     choice = None if engine is None else _SYNONYMS.get(engine.lower(), engine.lower())
     if choice not in (*ENGINE_CHOICES, None):
-        raise UsageError(f"{engine!r} is not one of {', '.join(ENGINE_CHOICES)}; a model is fetched with `meshd pull`")
+        raise UsageError(f"{engine!r} is not one of {', '.join(ENGINE_CHOICES)}; to download a model, use `meshd pull`")
     make_state_dir(state)
     # --insecure-lan is safe here, because this only reads the settings and opens no port.
     added = add_engine(choice, background.settings(state_dir(state), ["--insecure-lan"]))
@@ -63,7 +63,9 @@ def install(
     else:
         typer.echo(f"{choice if choice == 'torch-pypi' else 'torch'} is installed")
         if choice in (None, "auto"):
-            typer.echo("GGUF models are smaller and faster; `meshd install gguf` adds their engine", err=True)
+            typer.echo(
+                "GGUF models are smaller and faster; `meshd install gguf` adds llama.cpp, which runs them", err=True
+            )
 
 
 def make_state_dir(given: Path | None = None) -> None:

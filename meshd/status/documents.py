@@ -90,7 +90,7 @@ class SpareReport(Struct, frozen=True):
     state: str
 
     def words(self) -> str:
-        return f"spare of {self.layers} on {self.name}: {self.state}"
+        return f"disk backup of layers {self.layers} on {self.name}: {self.state}"
 
 
 class TrialObstacle(Struct, frozen=True):
@@ -540,7 +540,7 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
 
     def describe_no_spare(self) -> list[str]:
         """Return a line for each node in ``no_spare`` that says why it keeps no spare layers on its disk."""
-        return [f"{each.name} keeps no spare: {each.reason}" for each in self.no_spare or ()]
+        return [f"{each.name} keeps no backup layers on disk: {each.reason}" for each in self.no_spare or ()]
 
     def summarised(self) -> str:
         """Return ``status``, but without calling idle or loading layers broken, or unverified ones healthy."""

@@ -22,10 +22,10 @@ class MissReason(StrEnum):
 
 MISS_WORDS: Final[dict[str, str]] = {
     MissReason.CHANGED: "it differs from an earlier prompt",
-    MissReason.EVICTED: "reuse ended, as the rest was no longer cached",
-    MissReason.NO_CHECKPOINT: "reuse ended, as the model had no later checkpoint",
-    MissReason.HOLDER_GONE: "reuse ended, as the device with the rest has left or reloaded",
-    MissReason.OTHER_ROUTE: "reuse ended, as the rest is cached on another route",
+    MissReason.EVICTED: "cache reuse ended, as the rest of the prompt was no longer cached",
+    MissReason.NO_CHECKPOINT: "cache reuse ended, as the model's state was not saved beyond that point",
+    MissReason.HOLDER_GONE: "cache reuse ended, as the device that cached the rest has left or reloaded",
+    MissReason.OTHER_ROUTE: "cache reuse ended, as the rest of the prompt is cached on other devices",
 }
 
 
@@ -44,7 +44,7 @@ def describe_finished_prefill(row: ReadPrompt) -> str:
     took = f"{row.seconds:.1f} s" if row.seconds < 10 else format_duration(row.seconds)
     words = f"{row.prompt_tokens} tokens in {took}, {row.cached_tokens or 'none'} reused"
     if miss := row.cache_miss:
-        why = MISS_WORDS.get(miss.reason, f"reuse ended ({miss.reason})")
+        why = MISS_WORDS.get(miss.reason, f"cache reuse ended ({miss.reason})")
         words += f"; at token {miss.at} {why}"
     return words
 

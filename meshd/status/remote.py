@@ -20,7 +20,7 @@ def open_port(name: str, advert: Advert) -> OpenPort:
 
 def describe_open_port(port: OpenPort) -> str:
     """Return a line that says where a port is, and when it was last reached from the internet."""
-    where = f"{port.node} accepts remote members at {port.address}"
+    where = f"{port.node} accepts remote devices at {port.address}"
     if port.last_reached is UNSET:
         return where
     if port.last_reached is None:

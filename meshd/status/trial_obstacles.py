@@ -8,10 +8,16 @@ from typing import Final
 from meshd.status.documents import TrialObstacle
 from meshd.vocabulary import NoTrial
 
-_UNKNOWN: Final = ("its trial run was stopped by an error", "fix the cause that its status shows; it retries by itself")
+_UNKNOWN: Final = (
+    "its trial run was stopped by an error",
+    "fix the cause that `meshd status` shows on that device; the node retries by itself",
+)
 _REASONS_AND_REMEDIES: Final[Mapping[str, tuple[str, str]]] = {
-    NoTrial.DISK_FULL: ("its disk is full", "free disk space there; it retries by itself"),
-    NoTrial.REFUSED: ("the model has failed its trial run", "import a working export of the model, or stop it"),
+    NoTrial.DISK_FULL: ("its disk is full", "free disk space on that device; the node retries by itself"),
+    NoTrial.REFUSED: (
+        "the model has failed its trial run",
+        "import a working copy of the model with `meshd pull`, or stop the model",
+    ),
     NoTrial.INCOMPLETE: (
         "a trial run needs the whole model and its engine on one device",
         "start the device that imported the model, or pull it again on any device",

@@ -75,7 +75,7 @@ def test_an_answer_that_was_cut_says_why(
 
     assert "[the response was truncated after 3 tokens; --max-tokens allows more]" in told("who?\n")
     question = "x" * (SPEC.context - len("user: \nassistant: ") - 2)
-    assert "[the response was truncated: the model's context is full; /new starts a new conversation]" in told(
+    assert "[the response was truncated: the model's context window is full; /new starts a new conversation]" in told(
         f"{question}\n"
     )
 
@@ -172,7 +172,7 @@ def test_a_silent_answer_says_what_it_waits_for(monkeypatch, capsys):
     assert "".join(piece.text for piece in waiting.explained(answer(), look)) == "Paris it is."
     assert capsys.readouterr().err.splitlines() == [
         "",
-        "[waiting: no device has loaded layers 15..30 of m yet; pi held them, and went offline]",
+        "[waiting: no device has loaded layers 15..30 of m yet; pi held those layers, and went offline]",
         "[waiting: layers 15..30 of m are loading, 40 %]",
     ]
 

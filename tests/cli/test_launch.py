@@ -232,7 +232,7 @@ def test_opencode_starts_if_no_policy_allows_another_provider(listing, install, 
     [
         (printing(ONLY_OWN), "send your code to own by mine.json,"),
         (printing({"*": "allow"}), "send your code to * by"),
-        ("'it broke'", "use: it broke"),
+        ("'it broke'", "failed: it broke"),
         (f"print('news\\n[]') or {printing(ONLY_OWN)} or print('more')", "send your code to own"),
         ("print('news')", "unknown form"),
     ],

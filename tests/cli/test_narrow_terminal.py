@@ -53,7 +53,7 @@ def test_a_plan_fits(shown):
 
 def test_a_benchmark_fits(shown):
     with served(Rig()) as url:
-        assert "most used route" in shown("bench", "--url", url, "--concurrency", "2", "--requests", "1")
+        assert "most used sequence of nodes" in shown("bench", "--url", url, "--concurrency", "2", "--requests", "1")
 
 
 @pytest.mark.parametrize("command", ["ps", "list"])

@@ -121,7 +121,7 @@ def test_a_daemon_that_runs_without_a_key_must_start_again(
 ) -> None:
     """It listens to its own device only. One that has a key takes up a further one by itself."""
     command = [*command, "--state-dir", str(tmp_path)]
-    advice = f"meshd (process {os.getpid()}) runs without a key: stop it and start it again"
+    advice = f"meshd (process {os.getpid()}) runs without a mesh key: stop it and start it again"
     with StateFolder(tmp_path):
         for advised in (True, False):
             assert run(command) == 0
@@ -147,7 +147,7 @@ def test_an_added_key_says_what_is_next(tmp_path: Path, capsys: pytest.CaptureFi
     assert capsys.readouterr().out.endswith("; next: meshd start\n")
     with StateFolder(tmp_path):
         assert run(command) == 0
-    assert "reads it within seconds" in capsys.readouterr().out
+    assert "loads the key within seconds" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("command", [["key", "new"], ["key", "add", MeshKey(bytes(32)).line()], ["key", "show"]])

@@ -134,10 +134,10 @@ def test_help_and_version_are_there_under_other_names(
 @pytest.mark.parametrize(
     ("words", "cure"),
     [
-        (["ask", "tiny", "why is that"], "into quotes; give a model as --model NAME"),
-        (["ask", "qwen3-4b", "why"], "into quotes; give a model as --model NAME"),
+        (["ask", "tiny", "why is that"], "in quotes; give a model as --model NAME"),
+        (["ask", "qwen3-4b", "why"], "in quotes; give a model as --model NAME"),
         (["ask", "why", "127.0.0.1:9"], "a node as --url ADDRESS"),
-        (["ask", "summarise", "-"], "put the whole question into quotes"),
+        (["ask", "summarise", "-"], "put the whole prompt in quotes"),
         (["join", "two", "words"], "put text with spaces into quotes"),
         (["status", "http://127.0.0.1:8090"], "an address is given as --url ADDRESS"),
         (["status", "127.0.0.1:8090"], "an address is given as --url ADDRESS"),

@@ -182,7 +182,9 @@ def test_a_model_that_cannot_be_cut_is_not_offered_to_two_smaller_devices(comman
     assert commands.offer().fits == "1.1 GB short on one device (cannot be cut)"
     assert searched(commands, "gemma3n:e2b").endswith("(cannot be cut)")
     assert searched(commands, "qwen3-4b") == "the room"
-    with pytest.raises(DoesNotFit, match=r"cannot be sharded, and the largest device is 1\.1 GB short"):
+    with pytest.raises(
+        DoesNotFit, match=r"cannot be sharded \(split across devices\), and the largest device is 1\.1 GB short"
+    ):
         commands.launch._accept("gemma3n:e2b", True, 3100 * MB)
 
 

@@ -75,8 +75,10 @@ def test_a_question_that_waits_shows_the_prompts_progress():
 
 def test_hive_and_doctor_say_why_a_node_keeps_no_spare():
     outputs = printed(live("too_small_for_a_layer")).split("$ meshd ")
-    assert "n1 keeps no spare: --spare-disk-mb is 0" in next(each for each in outputs if each.startswith("hive"))
-    assert any("warning: n1 keeps no spare: --spare-disk-mb is 0" in each for each in outputs)
+    assert "n1 keeps no backup layers on disk: --spare-disk-mb is 0" in next(
+        each for each in outputs if each.startswith("hive")
+    )
+    assert any("warning: n1 keeps no backup layers on disk: --spare-disk-mb is 0" in each for each in outputs)
 
 
 @pytest.mark.parametrize("name", ROOMS)

@@ -3,7 +3,7 @@
 import { $, say } from "./dom.js";
 import { load, save } from "./storage.js";
 
-const REFUSED = "This key is not known here. If it came from an invite, it has expired or was revoked: ask for a new link.";
+const REFUSED = "This API key is not known here. If it came from an invite, it has expired or was revoked: ask for a new link.";
 let key = null;
 let untried = []; // These keys are fallbacks, so that an expired link does not discard the browser's saved key.
 let asking = null;
@@ -36,8 +36,8 @@ function use(entered) {
 
 function faultOf(text) {
   // The mesh key must not travel over plain HTTP.
-  if (text.includes("mesh-key-v1:")) return "That is the mesh key, which is for devices. Use the API key.";
-  return /^[!-~]+$/.test(text) ? "" : "A key has no spaces or accents. Copy it again, without the text around it.";
+  if (text.includes("mesh-key-v1:")) return "That is the mesh key, which is for devices. Use the API key, which 'meshd key show --api' prints.";
+  return /^[!-~]+$/.test(text) ? "" : "An API key has no spaces or accents. Copy it again, without the text around it.";
 }
 
 export async function replaceRefusedKey() {

@@ -189,7 +189,7 @@ class Experiment:
 
     def _undisturbed(self, asked: ObservedRequest) -> tuple[int, ...]:
         if asked.code:
-            raise LocalError(f"a request failed before any fault was injected: {asked.message}")
+            raise LocalError(f"a request failed before the test had simulated any failure: {asked.message}")
         return asked.tokens
 
     def _strike_all(self) -> None:
@@ -279,7 +279,10 @@ class Experiment:
 def trace(report: Report, asked: ObservedRequest, struck: FaultTarget) -> str:
     """Format a request's log events together with the faults injected around that time."""
     lines = [
-        f"asked at {asked.began_s:.2f} s, ended {asked.ended_s:.2f} s, {len(asked.tokens)} tokens, {asked.message}"
+        (
+            f"request sent at {asked.began_s:.2f} s, ended at "
+            f"{asked.ended_s:.2f} s, {len(asked.tokens)} tokens, {asked.message}"
+        )
     ]
     lines += [
         f"  {one.at_s:8.2f} .. {one.end_s:.2f} {one.kind} {', '.join(one.nodes)}"

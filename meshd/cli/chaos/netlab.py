@@ -46,7 +46,11 @@ def lacking() -> str:
     if missing:
         return f"{', '.join(missing)} missing; apt-get install -y iproute2 nftables util-linux"
     tried = subprocess.run(["unshare", "--net", "--mount", "--pid", "--fork", "true"], capture_output=True, check=False)
-    return "" if tried.returncode == 0 else f"no namespaces here: {tried.stderr.decode().strip()}"
+    return (
+        ""
+        if tried.returncode == 0
+        else f"network namespaces cannot be created on this device: {tried.stderr.decode().strip()}"
+    )
 
 
 def tool(*words: str, text: str = "") -> str:

@@ -111,8 +111,8 @@ def summary(report: Report) -> list[str]:
     for kind, lengths in sorted(verdict.by_kind(report.answers, report.done, report.outages).items()):
         ordered = sorted(lengths)
         lines.append(
-            f"stalls by {kind or 'nothing known'}: {len(ordered)}, median {ordered[len(ordered) // 2] * 1e3:.0f} ms,"
-            f" longest {ordered[-1] * 1e3:.0f} ms"
+            f"pauses caused by {kind or 'an unknown fault'}: {len(ordered)}, median "
+            f"{ordered[len(ordered) // 2] * 1e3:.0f} ms, longest {ordered[-1] * 1e3:.0f} ms"
         )
     lines.append(
         f"tokens/s of all clients: {figures['tokens_per_s_before']:g} before, {figures['tokens_per_s_after']:g} after"

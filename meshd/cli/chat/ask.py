@@ -75,8 +75,8 @@ _MULTILINE_DELIMITER: Final = '"""'
 # Only Ollama's slash commands may have arguments, so that input such as "/tmp is full" is treated as a prompt.
 _COMMAND: Final = re.compile(r"/([a-z]+|\?|(set|show|load|save|help|\?) .*)", re.DOTALL)
 _HELP: Final = (
-    f"{_NEW_CHAT_HINT}, /quit exits, Ctrl-C stops a response;"
-    f" several lines go between {_MULTILINE_DELIMITER} and {_MULTILINE_DELIMITER}"
+    f"{_NEW_CHAT_HINT}, /quit exits, Ctrl-C stops a response; put a multi-line "
+    f"message between {_MULTILINE_DELIMITER} and {_MULTILINE_DELIMITER}"
 )
 
 
@@ -120,7 +120,7 @@ def ask(
 def _prompt_from_words(words: Sequence[str]) -> str:
     """Join the words of an unquoted prompt. Raises UsageError if one looks like a model name or a node address."""
     if len(words) > 1 and (listed(words[0]) or any(_NO_PLAIN_WORD.search(word) for word in words)):
-        raise UsageError("put the whole question into quotes; give a model as --model NAME, a node as --url ADDRESS")
+        raise UsageError("put the whole prompt in quotes; give a model as --model NAME, a node as --url ADDRESS")
     return " ".join(words)
 
 
@@ -251,7 +251,7 @@ def _without_reasoning(answer: Generator[Piece, None, None]) -> Generator[Piece,
 def _truncation_notice(answer: Mapping[str, Any], max_tokens: int) -> str:
     if answer["usage"]["completion_tokens"] >= max_tokens:
         return f"[the response was truncated after {max_tokens} tokens; --max-tokens allows more]"
-    return f"[the response was truncated: the model's context is full; {_NEW_CHAT_HINT}]"
+    return f"[the response was truncated: the model's context window is full; {_NEW_CHAT_HINT}]"
 
 
 def _print_stream(answer: Generator[Piece, None, None], *, wraps: bool) -> Mapping[str, Any] | None:

@@ -63,7 +63,7 @@ class Conversation:
                 return self._set_format("".join(words[2:]))
             case ["/set", "verbose" | "quiet" as word]:
                 self.show_route = word == "verbose"
-                return f"route and speed are {'shown' if self.show_route else 'hidden'}"
+                return f"each response's nodes and speed are {'shown' if self.show_route else 'hidden'}"
             case ["/show", "system" | "parameters" as what]:
                 return self._show(what)
             case _:

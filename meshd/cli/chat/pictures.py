@@ -48,9 +48,12 @@ def with_images(text: str, model_sees: Callable[[], bool], before: str = "") -> 
             rest += text[at : start - quoted].rstrip(" ")
             at = ending.end() + quoted
         elif meant := _EXPLICIT_PATH.search(text, at, ending.end()):
-            typer.echo(f"[there is no file {meant[1]}, so the model gets only its name]", err=True)
+            typer.echo(f"[there is no file {meant[1]}, so the model gets only the file name]", err=True)
     if paths and not model_sees():
-        typer.echo(f"[this model reads only text, so it gets only the name of {', '.join(map(str, paths))}]", err=True)
+        typer.echo(
+            f"[this model does not support images, so it gets only the file name of {', '.join(map(str, paths))}]",
+            err=True,
+        )
         paths = []
     said = "\n\n".join(filter(None, [before, (rest + text[at:]).strip() if paths else text]))
     return [*map(_part, paths), {"type": "text", "text": said}] if paths else said

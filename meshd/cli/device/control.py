@@ -27,8 +27,8 @@ def drain(
         while running := _running(status_of(client)):
             if time.monotonic() >= give_up:
                 raise LocalError(
-                    f"timed out: {running} still run after {timeout:g} s. They continue, and the node accepts no new"
-                    " requests"
+                    f"timed out: {running} are still running after {timeout:g} s. They "
+                    "continue, and the node accepts no new requests"
                 )
             time.sleep(0.1)
     typer.echo("drained")

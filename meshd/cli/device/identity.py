@@ -11,7 +11,7 @@ from meshd.errors import LocalError
 from meshd.links.identity import node_key
 from meshd.system.state_folder import StateFolder
 
-app = typer.Typer(help="Show or replace this device's node identity.", no_args_is_help=True)
+app = typer.Typer(help="Show or replace this device's node identity (its unique ID).", no_args_is_help=True)
 
 
 @app.command()
@@ -20,7 +20,7 @@ def show(state: StateDir = None, as_json: Json = False) -> None:
     folder = state_dir(state)
     key = node_key.show(folder)
     if key is None:
-        raise LocalError(f"no identity in {folder} yet; the first `meshd start` makes it")
+        raise LocalError(f"no identity in {folder} yet; the first `meshd start` creates this device's node ID")
     document = {"node_id": key.node_id, "public_key": key.public.hex(), "state_dir": str(folder)}
     typer.echo(json.dumps(document, indent=2) if as_json else key.node_id)
 

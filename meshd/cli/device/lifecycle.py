@@ -30,7 +30,9 @@ from meshd.system.state_folder import LOG_FILE, naming_the_folder
 LEGACY_VERSION: Final = "0.1.0"
 _POLL_S: Final = 0.5
 
-Node = Annotated[str | None, typer.Option("--node", metavar="NAME", help="Another node of the room.")]
+Node = Annotated[
+    str | None, typer.Option("--node", metavar="NAME", help="Print the log of this other node of the room.")
+]
 Tail = Callable[[int | None], tuple[list[str], int]]
 """A function that returns the log lines after a cursor (or the last lines, given None) and the next cursor."""
 
@@ -96,7 +98,9 @@ def _over_http(client: Client, node: str | None, count: int) -> Tail:
         return answer["lines"], answer["cursor"]
 
     if status_of(client).version == LEGACY_VERSION:
-        raise LocalError("that node runs an older meshd, which cannot serve logs; `meshd upgrade` it first")
+        raise LocalError(
+            "that node runs an older meshd, which cannot serve logs; run `meshd upgrade` on its device first"
+        )
     if node is not None:
         _wait_for_peer(client, node)
     return tail
@@ -145,7 +149,11 @@ def restart_own(folder: Path) -> None:
             service.install()
         own_node.of_service(folder)
     else:
-        typer.echo(f"this node is older than {__version__}: it starts again in the background, without flags", err=True)
+        typer.echo(
+            f"this node is older than {__version__}: it restarts in the "
+            "background, without its previous command-line flags",
+            err=True,
+        )
         background.stop(folder)
         background.start(folder)
 
@@ -160,7 +168,7 @@ def leave(state: StateDir = None) -> None:
     # --insecure-lan is safe here, because this only reads the settings and opens no port.
     key = background.settings(folder, ["--insecure-lan"]).mesh_key_path
     if not key.exists():
-        typer.echo("this device is in no room: it has no mesh key")
+        typer.echo("this device is in no room: it has no mesh key (a room's shared secret)")
         return
     require_own_key(folder, key)
     service = installed(folder)
@@ -174,4 +182,7 @@ def leave(state: StateDir = None) -> None:
     background.stop(folder)
     forget_room(folder, key)
     at_boot = ", and no longer starts at boot" if service else ""
-    typer.echo(f"this device has left the room{at_boot}; its models stay, and `meshd join LINK` brings it back")
+    typer.echo(
+        f"this device has left the room{at_boot}; its downloaded models are "
+        "kept, and `meshd join LINK` joins the room again"
+    )

@@ -28,7 +28,7 @@ _REQUEST_TIMEOUT_S: Final = 90.0
 app = typer.Typer(help="Let devices reach the room over the internet.", no_args_is_help=True, rich_markup_mode=None)
 
 
-@app.command(short_help="Open the mesh port to the internet.")
+@app.command(short_help="Open the node-to-node (mesh) port to the internet.")
 def on(
     address: Annotated[
         str | None,
@@ -49,18 +49,24 @@ def on(
     url = own_node.url(folder, state)
     order = {"on": True, "address": address}
     if (opened := _ask(url, folder, order)) is None:
-        typer.echo("The room had no key. This node made one, and restarts to listen on the network.", err=True)
+        typer.echo(
+            "The room had no key (its shared secret). This node created one, and restarts to listen on the network.",
+            err=True,
+        )
         with Client([url], key=api_key(folder), timeout_s=_REQUEST_TIMEOUT_S) as client:
             wait_for(lambda: status_of(client).mesh_ids)
         opened = _ask(url, folder, order)
     if opened is None:
-        raise LocalError("the node did not restart with its new key; `meshd logs` shows why")
+        raise LocalError("the node did not restart with its new mesh key; `meshd logs` shows why")
     _show(opened, as_json=as_json)
     if not as_json:
-        typer.echo("Members and invites now use that address. `meshd remote status` shows when it was last reached.")
+        typer.echo(
+            "The room's devices and invites now use that address. "
+            "`meshd remote status` shows when the address was last reached."
+        )
 
 
-@app.command(short_help="Close the mesh port to the internet.")
+@app.command(short_help="Close the node-to-node (mesh) port to the internet.")
 def off(state: StateDir = None, as_json: Json = False) -> None:
     """Disconnect the remote members, and have the router close the mesh port."""
     folder = state_dir(state)

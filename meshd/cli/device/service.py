@@ -39,10 +39,10 @@ def install(user: User = False, state: StateDir = None) -> None:
         typer.echo(f"meshd: warning: {warning}", err=True)
     settings = service.state / "meshd.toml"
     if settings.exists():
-        typer.echo(f"its settings are in {settings}; after a change run this again")
+        typer.echo(f"the node's settings are in {settings}; after changing them, run this command again")
     else:
         typer.echo(
-            f"it has no settings ({settings}). On the first device of a room, `meshd run MODEL` gives it a model"
+            f"the node has no settings ({settings}). On the first device of a room, `meshd run MODEL` loads a model"
         )
 
 

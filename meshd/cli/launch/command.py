@@ -62,7 +62,7 @@ def launch(
     key = api_key(folder)
     address = served_url(_address(url, state, key, may_start=not only_print))
     if key and not key.isascii():
-        raise UsageError("MESHD_API_KEY has characters beyond ASCII, which agents cannot send")
+        raise UsageError("MESHD_API_KEY has non-ASCII characters, which coding agents cannot send")
     advice = cache(partial(_advice, agent, address, state))
     with Client(address, key=key) as client:
         chosen = choose(client, agent, model and text_of(model, "--model"), advice)
@@ -78,7 +78,7 @@ def launch(
     if only_print:
         own = agent.settings_file_flag if own_file else agent.settings_variable
         if own_file or os.environ.get(own):  # The user's settings may contain secrets, so they are not printed.
-            warn(f"these lines replace your {own}; without --print, your settings in it stay")
+            warn(f"these lines replace your {own}; without --print, your own settings in it are kept")
         typer.echo(_script(invocation(agent, target(Path()), given, os.environ), key))
         return
     draws_screen = _draws_screen(agent, given)
@@ -104,7 +104,7 @@ def launch(
 def _agent(name: str) -> Agent:
     agent = AGENTS.get(name.lower().removesuffix("-code"))
     if agent is None:
-        raise UsageError(f"no agent {name[:200]!r}: there are {', '.join(AGENTS)}")
+        raise UsageError(f"no agent {name[:200]!r}: the supported coding agents are {', '.join(AGENTS)}")
     return agent
 
 

@@ -81,7 +81,8 @@ def refuse_detours(agent: Agent, given: Sequence[str]) -> None:
         name = word.partition("=")[0].strip()
         if name in agent.elsewhere:
             raise UsageError(
-                f"with `{name}`, {agent.program} would not use this room: leave it out, or start {agent.program} itself"
+                f"with `{name}`, {agent.program} would not use this room: leave that "
+                f"argument out, or start {agent.program} without `meshd launch`"
             )
 
 

@@ -87,7 +87,10 @@ def describe(client: Client, name: str) -> AgentModel:
     shown = client.post("/api/show", {"model": name})
     context = shown["model_info"].get("mesh.context_length")
     if not context:
-        raise LocalError(f"the context of {name} is not known yet: `meshd wait` returns when the room is ready")
+        raise LocalError(
+            f"the context length of {name} is not known yet: run `meshd wait`, "
+            "which returns when the room is ready, then try again"
+        )
     own = model_among(status_of(client).models, name)
     return AgentModel(
         name=name,
@@ -127,9 +130,12 @@ def shortcomings(agent: Agent, model: AgentModel, advice: Advice = lambda _: "ru
     if model.context < needed:
         name = shlex.quote(model.name)
         if model.context_with_q8 >= needed:
-            cure = f"`meshd run {name} --kv-type q8` gives about {model.context_with_q8}"
+            cure = f"`meshd run {name} --kv-type q8` raises the context length to about {model.context_with_q8} tokens"
         else:
-            longer = f"if `meshd show {name}` allows more, raise --context or add memory (`meshd invite`)"
+            longer = (
+                f"if `meshd show {name}` reports that the model allows a longer context, raise "
+                "--context in `meshd start`, or add memory (`meshd invite`)"
+            )
             cure = f"{longer}; else {advice(model.name)}"
         found.append(
             f"the context of {model.name} is too short: it has {model.context} tokens, and {agent.program} needs"

@@ -58,7 +58,10 @@ def confined(program: str, start: AgentInvocation, key: str | None) -> AgentInvo
     environment = start.environment(os.environ, key)
     version = _major_version(program, environment)
     if version is None:
-        warn(f"the version of opencode is not known, so it gets {_STANDALONE}, which version 1 refuses")
+        warn(
+            f"the version of opencode is not known, so meshd passes {_STANDALONE}; if "
+            "opencode rejects that flag (version 1 does), upgrade opencode"
+        )
     elif version < 2:
         return start
     _refuse_other_providers(program, environment, _project(start))
@@ -107,8 +110,9 @@ def _refuse_other_providers(program: str, environment: Mapping[str, str], projec
     printed = _output(program, environment, "api", "config.get", _STANDALONE, folder=project)
     if allowed := _allowed_others(_sources(printed)):
         raise LocalError(
-            f"opencode could send your code to {', '.join(allowed)}, which overrides the room's settings: take"
-            " `enabled_providers` or those `policies` out there, and use `disabled_providers`"
+            f"opencode could send your code to {', '.join(allowed)}, which overrides the "
+            "room's settings: remove `enabled_providers` or those `policies` from that "
+            "opencode configuration, and use `disabled_providers` instead"
         )
 
 
@@ -121,8 +125,9 @@ def _sources(printed: str) -> list[_Source]:
             lists.append(msgspec.convert(value, list[_Source]))
     if not lists:
         raise LocalError(
-            "opencode did not tell which providers it would use: its settings have an unknown form. "
-            "If they allow no other provider, start it with the lines from `meshd launch opencode --print`"
+            "cannot check that opencode would send your code only to this room: its "
+            "settings have an unknown form. If they allow no other model provider, start "
+            "opencode with the lines from `meshd launch opencode --print`"
         )
     return max(lists, key=len)
 
@@ -162,8 +167,14 @@ def _output(program: str, environment: Mapping[str, str], *arguments: str, folde
             check=False,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise LocalError(f"{command} did not tell which providers it would use: {error}") from None
+        raise LocalError(
+            "cannot check that opencode would send your code only to this room, because "
+            f"{command} failed: {error}. Fix that command, then try again"
+        ) from None
     if ended.returncode:
         said = ended.stderr.strip().partition("\n")[0][:200] or f"exit status {ended.returncode}"
-        raise LocalError(f"{command} did not tell which providers it would use: {said}")
+        raise LocalError(
+            "cannot check that opencode would send your code only to this room, because "
+            f"{command} failed: {said}. Fix that command, then try again"
+        )
     return ended.stdout

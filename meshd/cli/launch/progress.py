@@ -127,9 +127,11 @@ class _Watcher:
         self._is_current = True
         for row in status.last_read:
             if row.model == self._model and row.request not in self._known:
-                self._display.result(f"read {describe_finished_prefill(row)}")
+                self._display.result(f"processed {describe_finished_prefill(row)}")
         self._known = {row.request for row in status.last_read}
-        reading = [f"reading {describe_prefill_progress(each)}" for each in status.reading if each.model == self._model]
+        reading = [
+            f"processing {describe_prefill_progress(each)}" for each in status.reading if each.model == self._model
+        ]
         self._display.progress("; ".join(reading))
 
     def _requests_in(self, status: StatusDocument) -> int | None:
@@ -158,6 +160,6 @@ def showing_progress(
                 thread.join()
     if watcher.nothing_arrived:
         warn(
-            f"no request of {agent} has arrived in this room. "
-            "If it has answered you, another provider did that: check its own settings"
+            f"no request of {agent} has arrived in this room. If you got responses, they "
+            "came from another model provider: check the agent's own settings"
         )

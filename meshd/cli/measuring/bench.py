@@ -221,4 +221,4 @@ def _draw(label: Mapping[str, Any], rows: Sequence[Mapping[str, Any]]) -> None:
     console.print(table)
     for route in dict.fromkeys(row["route"] for row in rows if row["route"]):
         clients = dict.fromkeys(str(row["clients"]) for row in rows if row["route"] == route)
-        console.print(f"most used route (clients: {', '.join(clients)}): {route}")
+        console.print(f"most used sequence of nodes (clients: {', '.join(clients)}): {route}")

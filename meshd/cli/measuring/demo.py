@@ -51,7 +51,7 @@ def demo(
             "--chaos",
             min=0,
             max=MAX_CHAOS_S,
-            help="Seconds of random kills, freezes and (as root) network partitions.",
+            help="Seconds of random node crashes, freezes and (as root) network outages.",
         ),
     ] = 0,
     keep: Annotated[bool, typer.Option("--keep", help="Leave the room running and print what to try.")] = False,
@@ -80,7 +80,8 @@ def demo(
         in_a_box = bool(chaos) and not keep and not lacking()
         if chaos and not in_a_box:
             typer.echo(
-                f"on loopback, so kills and freezes only; for network partitions too: {lacking() or 'not with --keep'}"
+                "the nodes run on localhost, so only crashes and freezes are simulated; to "
+                f"simulate network outages too: {lacking() or 'not with --keep'}"
             )
             _chaos(Loopback(room), _places(spec, nodes), prompt, max_tokens, chaos)
         if keep:
@@ -208,7 +209,10 @@ def _kill_one(room: LocalRoom, route: tuple[str, ...]) -> str:
     """Send SIGKILL to the last node on the route other than the entry node, and return its name."""
     victim = next((name for name in reversed(route) if name != "n1"), "")
     if not victim:
-        raise LocalError("the route has no stage to kill besides the entry node; use more --nodes")
+        raise LocalError(
+            "the demo cannot simulate a node failure, because the node that received "
+            "the request ran the whole model itself; use more --nodes"
+        )
     room.kill(victim)
     styled(f"[killed {victim}]", fg="red", nl=False)
     return victim
@@ -237,7 +241,10 @@ def _without_replicas(model: str, spec: ModelSpec, store: Path | None, prompt: s
     """Repeat the failover demo with two nodes and no replicas, so that the survivor uses spare layers on its disk."""
     if why_not_from_disk(spec):
         needed = "a GGUF model" if ENGINES["llama"].installed else "llama.cpp (`meshd install gguf`)"
-        _say(f"with {needed}, the demo goes on to survive a kill without any replica")
+        _say(
+            f"with {needed}, the demo also shows recovery from the failure of "
+            "a node whose layers no other node has loaded"
+        )
         return
     _say("now without replicas: two nodes each load half of the layers, and keep the other half on disk")
     middle = spec.num_layers // 2
@@ -261,7 +268,8 @@ def _await_spares(room: LocalRoom) -> None:
         while not all(map(first_hive(client).slowdowns.get, room.nodes)):
             if time.monotonic() >= give_up:
                 raise LocalError(
-                    f"the nodes have no spare layers on disk after {STARTUP_TIMEOUT_S:g} s: this disk may be too slow"
+                    "the nodes have not stored backup copies of each other's layers on disk "
+                    f"after {STARTUP_TIMEOUT_S:g} s: this disk may be too slow"
                 )
             time.sleep(0.2)
 
@@ -294,8 +302,8 @@ def _chaos(
         typer.echo(f"{outcome}: {trace(report, asked, struck)}", err=True)
     if faults or report.hanging:
         raise LocalError(
-            f"{len(faults) + report.hanging} requests got neither the expected tokens nor a 503 during a real outage"
-            f" (seed {seed})"
+            f"{len(faults) + report.hanging} requests failed the test: they got neither the "
+            f"expected response nor HTTP 503 during a real outage (seed {seed})"
         )
     styled("every response matches the run without faults", fg="green")
 

@@ -68,7 +68,12 @@ def elect(
     seed: Annotated[str | None, typer.Option("--seed", help="Another name for --url.")] = None,
     capacity_mb: Annotated[
         int | None,
-        typer.Option("--capacity-mb", parser=_capacity, metavar="N", help="MB (2^20), or 2GB; default: this device."),
+        typer.Option(
+            "--capacity-mb",
+            parser=_capacity,
+            metavar="N",
+            help="Memory in MB (2^20 bytes), or as 2GB; default: this device's.",
+        ),
     ] = None,
     as_json: Json = False,
 ) -> None:
@@ -83,7 +88,8 @@ def elect(
         settings = ElectionSettings(stride=tuple(model["boundaries"][1:-1]) if model.get("boundaries") else 1)
         if not 0 < spec.num_layers == len(spec.layer_bytes):
             raise LocalError(
-                f"{urls[0]}: {len(spec.layer_bytes)} layer_bytes of {spec.num_layers} layers: is this meshd?"
+                f"{urls[0]}: the model's description is invalid ({len(spec.layer_bytes)} layer_bytes of "
+                f"{spec.num_layers} layers); check that this address is a meshd node"
             )
         document = peers_of(room)
     if capacity_mb is None:
@@ -108,7 +114,10 @@ def elect(
 
 def plan(
     model: Annotated[
-        list[str] | None, typer.Argument(help="One model or several: a name, pulled if absent, or hash:L,layer_mb=M.")
+        list[str] | None,
+        typer.Argument(
+            help="One or more model names, pulled if absent. hash:L,layer_mb=M is a test model with L layers of M MB."
+        ),
     ] = None,
     nodes: Annotated[
         str | None,
@@ -116,7 +125,7 @@ def plan(
             "--nodes", help="Each device's memory for weights in MB, such as 2400,2400,8000; default: this room."
         ),
     ] = None,
-    speeds: Annotated[str, typer.Option("--speeds", help="Relative speeds, such as 1,1,2.")] = "",
+    speeds: Annotated[str, typer.Option("--speeds", help="Relative speeds of the devices, such as 1,1,2.")] = "",
     without: Annotated[
         int | None, typer.Option("--without", help="Show the room after the loss of this node, counted from 1.")
     ] = None,
@@ -126,14 +135,16 @@ def plan(
             "--kv-reserve",
             min=0,
             max=0.9,
-            help="Fraction of that memory reserved for the KV cache; default: 0 with --nodes.",
+            help="Fraction of each device's memory reserved for the context (KV cache); default: 0 with --nodes.",
         ),
     ] = None,
     kv_type: KvTypeOption = None,
     draft: Annotated[
         str | None,
         typer.Option(
-            "--draft", help="The draft model to include: auto, off or a name; default: this device's setting."
+            "--draft",
+            help="The draft model (a small model that speeds up generation) to include: "
+            "auto, off or a name; default: this device's setting.",
         ),
     ] = None,
     url: NodeUrl = None,
@@ -255,9 +266,11 @@ def _context_with_q8(
 
 def _print_heading(without: int | None, *, is_of_room: bool) -> None:
     if is_of_room:
-        typer.echo("this is a new plan, not the current placement: `meshd hive` shows who holds which layers now")
+        typer.echo(
+            "this is a new plan, not the current placement: `meshd hive` shows which device holds which layers now"
+        )
     if without is not None:
-        typer.echo(f"without node {without}, before any rebalancing:")
+        typer.echo(f"without node {without}, before other nodes take over its layers:")
 
 
 def _print_draft(draft: Footprint | None, found: RoomPlan, names: Sequence[str]) -> None:
@@ -265,9 +278,12 @@ def _print_draft(draft: Footprint | None, found: RoomPlan, names: Sequence[str])
         return
     name = draft.spec.name
     if places := [f"{names[seat.index]} ({seat.draft_mb:.0f} MB)" for seat in found.seats if seat.draft_mb]:
-        typer.echo(f"the draft model {name} would be loaded on: {', '.join(places)}")
+        typer.echo(f"the draft model {name}, which speeds up generation, would be loaded on: {', '.join(places)}")
     else:
-        typer.echo(f"no node has memory for the draft model {name} beside its layers")
+        typer.echo(
+            f"no node has memory left for the draft model {name} (an optional small model "
+            "that speeds up generation); the main model would run without it"
+        )
 
 
 def _print_gains(now: RoomPlan, then: RoomPlan | None, speedup: Speedup | None) -> None:
@@ -283,7 +299,7 @@ def _gain(now: RoomPlan, then: RoomPlan) -> str:
     gains = (
         (then.covered and not now.covered, "all layers"),
         (then.context > now.context, f"a context of {then.context} tokens"),
-        (then.replicas > max(now.replicas, 1), f"{then.replicas} replicas of every layer"),
+        (then.replicas > max(now.replicas, 1), f"{then.replicas} replicas (copies) of every layer"),
     )
     return " and ".join(words for applies, words in gains if applies)
 
@@ -320,7 +336,8 @@ def _show_models(plans: Sequence[ModelPlan], names: Sequence[str], without: int 
         console.print(table)
     if large := [each.name for each in plans if each.state == "too large"]:
         raise LocalError(
-            f"too large for these nodes: {', '.join(large)}; a plan of one model says how many MB are short"
+            f"too large for these nodes: {', '.join(large)}; run "
+            "`meshd plan MODEL` for one of them to see how much memory is missing"
         )
 
 
@@ -363,9 +380,9 @@ def devices_of(peers: Sequence[PeerEntry], digest: str) -> list[RoomDevice]:
 
 def _check_nodes(count: int, speeds: Sequence[float], without: int | None) -> None:
     if not count:
-        raise UsageError("--nodes: no capacity given")
+        raise UsageError("--nodes: no capacity given; list each device's memory, such as 8GB,16GB")
     if speeds and len(speeds) != count:
-        raise UsageError(f"--speeds: {len(speeds)} speeds for {count} nodes")
+        raise UsageError(f"--speeds: {len(speeds)} speeds for {count} nodes; give one speed per node")
     if without is not None and not 1 <= without <= count:
         raise UsageError(f"--without: {without} is not one of the {count} nodes")
 
@@ -374,7 +391,10 @@ def _check_models(names: Sequence[str], draft: str | None) -> None:
     if len(names) > MAX_MODELS:
         raise UsageError(f"{len(names)} models are given; a node serves at most {MAX_MODELS}")
     if len(names) > 1 and draft not in (None, "off"):
-        raise UsageError("--draft: a draft model is planned beside one model only")
+        raise UsageError(
+            "--draft: a draft model (a small model that speeds up generation) can "
+            "be planned for one model only; name a single model"
+        )
 
 
 def _numbers(flag: str, text: str, low: float, high: float, with_unit: Callable[[str], float] = float) -> list[float]:
@@ -461,6 +481,9 @@ def _draw(spec: ModelSpec, found: RoomPlan, names: Sequence[str], with_q8: int |
         in_q8 = ", with the KV cache in q8" if kv_type_of(spec) == Q8 else ""
         typer.echo(f"context: {found.context} of {spec.context} tokens{in_q8}")
     if with_q8:
-        typer.echo(f"a KV cache in 8 bits would hold {with_q8} tokens: `meshd run {spec.name} --kv-type q8`")
+        typer.echo(
+            "storing the context (KV cache) in 8 bits would raise the context length "
+            f"to {with_q8} tokens: `meshd run {spec.name} --kv-type q8`"
+        )
     if found.single:
         typer.echo("only one replica: " + ", ".join(map(str, found.single)))

@@ -58,7 +58,11 @@ def seen_room(url: Sequence[str] | None, state: Path | None) -> SeenRoom:
     foreign = foreign_urls(url, state)
     client = reach(foreign, state_dir(state))
     if client is None:
-        typer.echo("no node runs on this device, so the plan is for it alone; --nodes describes others", err=True)
+        typer.echo(
+            "no node runs on this device, so the plan is for this device "
+            "alone; to plan for others, add --nodes 8GB,16GB",
+            err=True,
+        )
     with client or nullcontext():
         settings = config.as_given(["--state-dir", str(state_dir(state))])
         return SeenRoom.ask(client, settings, background.store(state_dir(state)).root, is_here=not foreign)
@@ -77,7 +81,9 @@ def rooms_for(models: Sequence[LocalModel], seen: SeenRoom, here: ThisDevice) ->
     rooms = [seen.room(local, here.capability if knows_better else None) for local in models]
     devices = rooms[0].devices
     if all(seen.name(device.node_id) in left_out for device in devices):
-        raise LocalError("no device of the room can be used; --nodes describes others")
+        raise LocalError(
+            "no device of the room can be used; to plan for other devices, give their memory, as in --nodes 8GB,16GB"
+        )
     others = seen.peers.peers if seen.is_here else seen.peers.everybody
     silent = [peer.name for peer in others if rooms[0].device(peer.node_id) and peer.status.disk_free_mb is None]
     if silent and any(local.folder for local in models):

@@ -88,7 +88,7 @@ class PlanSpeed:
         ]
         if self.guessed_us:
             speeds = (f"{tokens_per_s(each):g} for {text}" for text, each in self.guessed_us.items())
-            lines.append(f"  with speculative decoding: about {' and '.join(speeds)}")
+            lines.append(f"  with speculative decoding (a small model predicts tokens): about {' and '.join(speeds)}")
         if self.assumed:
             lines.append(f"  not measured, so estimated from this device's CPU: {', '.join(self.assumed)}")
         return lines
@@ -155,7 +155,7 @@ def faster_settings(
     if now.expected is None or now.assumed or not speeds_matter(now.devices):
         return []
     choices = (
-        ("--target-replicas 1", replace(settings, target_replicas=1), "layers lose their replica"),
+        ("--target-replicas 1", replace(settings, target_replicas=1), "some layers would be on one device only"),
         ("--lane-fraction 0", replace(settings, lane_fraction=0.0), "a request needs more devices"),
     )
     lines = []
@@ -175,7 +175,7 @@ def _limit(speed: ExpectedSpeed) -> str:
     read = speed.limit
     of_all = f"of its {speed.token_us / 1000:.0f} ms"
     if read is None:
-        return f"the hops: a token's way to the stages and back takes {speed.hops_us / 1000:.0f} {of_all}"
+        return f"the network: sending a token between the nodes takes {speed.hops_us / 1000:.0f} {of_all}"
     memory = "the RAM" if read.memory == RAM else gpu_name(read.memory)
-    reading = f"a token reads {read.size_bytes / MB:.0f} MB there, in {read.time_us / 1000:.0f} {of_all}"
+    reading = f"each token reads {read.size_bytes / MB:.0f} MB of weights, in {read.time_us / 1000:.0f} {of_all}"
     return f"{memory} of node {read.node}: {reading}"

@@ -59,7 +59,7 @@ def selftest(
     stored = _named(store, model) if model else _smallest(store)
     report = _about_this_device()
     if background.find(folder):
-        report["note"] = "a node runs here, and may lower the speeds"
+        report["note"] = "a node runs here, and may lower the speeds measured; `meshd stop` stops it"
     try:
         with _or_random(stored) as tried:
             report |= _results(settings, tried, deadline - time.monotonic())
@@ -78,7 +78,7 @@ def selftest(
 def _named(store: ModelStore, given: str) -> StoredModel:
     model = store.get(store.name_of(model_name(given)))
     if model.embedder:
-        raise UsageError(f"{model.name} is an embedding model: name a chat model, or none")
+        raise UsageError(f"{model.name} is an embedding model: name a chat model, or leave the name out")
     if not model.qspec.is_file():
         raise LocalError(
             f"{model.name} has no recorded results to compare with: `meshd qspec {model.name}` records them"
@@ -108,7 +108,7 @@ def _or_random(stored: StoredModel | None) -> Iterator[StoredModel]:
         raise LocalError("llama.cpp is not installed, and no model is stored for another engine: run `meshd install`")
     from meshd.models.gguf.random_model import write_random_model
 
-    typer.echo("no model is stored, so one with random weights is made", err=True)
+    typer.echo("no model is stored, so the test uses one with random weights", err=True)
     with tempfile.TemporaryDirectory(prefix="meshd-selftest-", ignore_cleanup_errors=True) as place:
         file = Path(place, f"{_RANDOM_MODEL_NAME}.gguf")
         write_random_model(file)
@@ -179,7 +179,7 @@ def _llama_origin() -> str:
     official = {each.name for choices in archives.ARCHIVES.values() for each in choices}
     if archive is not None and archive.name in official:
         return f"llama.cpp from {archive.name}"
-    how = "compiled here" if folder == location.compiled_folder() else "the owner's own"
+    how = "compiled here" if folder == location.compiled_folder() else "a custom build"
     return f"llama.cpp {location.RELEASE}, {how}"
 
 
@@ -248,13 +248,13 @@ def _device_rows(found: Report) -> list[tuple[str, str | None]]:
         rows.append(("  proof", "passed: the layers reproduce the model's reference outputs"))
     if found["exact"] is not None:
         same = "yes: bit-identical results" if found["exact"] else "no: slightly different results"
-        rows.append(("  exact", f"{same} alone, in a batch and in a replay"))
+        rows.append(("  exact", f"{same} when a request is batched or recomputed"))
     if found["tokens_per_s"] is not None:
-        speeds = f"prefill {found['prompt_tokens_per_s']:g} tokens/s, decode {found['tokens_per_s']:g} tokens/s"
-        rows.append(("  speed", f"{speeds}, in these layers"))
+        speeds = f"prompt {found['prompt_tokens_per_s']:g} tokens/s, generation {found['tokens_per_s']:g} tokens/s"
+        rows.append(("  speed", f"{speeds}, in the tested layers"))
     if beside := found["beside_memory"]:
-        prompt = f"prefill {beside['prompt_tokens_per_s']:g} tokens/s for {beside['prompt_tokens']} tokens"
-        rows.append(("  with RAM", f"{prompt}, decode {beside['tokens_per_s']:g} tokens/s"))
+        prompt = f"prompt {beside['prompt_tokens_per_s']:g} tokens/s for {beside['prompt_tokens']} tokens"
+        rows.append(("  with RAM", f"{prompt}, generation {beside['tokens_per_s']:g} tokens/s"))
         rows += [("", f"{each['device']}: {each['weights_mb']} MB, {each['holds']}") for each in beside["placement"]]
     rows += [("  warning", warning) for warning in found["warnings"]]
     return [*rows, ("  FAILED", found["failure"])]

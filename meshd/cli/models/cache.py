@@ -14,7 +14,7 @@ from meshd.vocabulary import MB
 
 
 def cache(
-    clear: Annotated[bool, typer.Option("--clear", help="Erase the cache. The node can keep running.")] = False,
+    clear: Annotated[bool, typer.Option("--clear", help="Erase the prompt cache. The node can keep running.")] = False,
     state: StateDir = None,
     as_json: Json = False,
 ) -> None:

@@ -161,11 +161,11 @@ def refusal_of(resources: Resources, name: str, model: SizedModel, verdict: TooL
     where = "this device" if room.weights_mb == room.only(resources.own_id).weights_mb else "the room"
     cause = f"{where} holds {size_text(room.weights_mb)} of weights besides the KV cache, so it"
     if verdict.cause is Shortage.UNCUT:
-        cause = "cannot be sharded, and the largest device"
+        cause = "cannot be sharded (split across devices), and the largest device"
     return DoesNotFit(
-        f"{name} needs {size_text(model.weight_mb)} and {cause} is {size_text(verdict.short_mb)} short: `meshd run`"
-        f" offers models that fit, `meshd invite` adds a device, and `meshd pull {name}` stores it"
-        f" anyway{resources.describe_left_out()}"
+        f"{name} needs {size_text(model.weight_mb)} and {cause} is {size_text(verdict.short_mb)} "
+        "short: `meshd run` offers models that fit, `meshd invite` adds a device, and "
+        f"`meshd pull {name}` downloads this model anyway{resources.describe_left_out()}"
     )
 
 

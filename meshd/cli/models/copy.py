@@ -68,5 +68,8 @@ def _free_name(name: str, source: str, digests: Mapping[str, str]) -> str:
 
 def _in_store(store: ModelStore, source: str, name: str) -> None:
     if "@" in source:
-        raise UsageError("a name with a dtype is kept on the model list: start the node with `meshd restart` first")
+        raise UsageError(
+            "a name that includes a precision (dtype) can only be saved by a "
+            "running node: start the node with `meshd restart` first"
+        )
     store.prefer(name, store.get(source).spec.digest)

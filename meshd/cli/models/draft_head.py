@@ -29,6 +29,6 @@ def fetch_if_missing(model: StoredModel, store: ModelStore) -> None:
         with bars() as progress:
             add_published_head(model, PullContext(store, progress, warn))
     except MeshdError as error:
-        warn(f"continuing without the model's draft head: {error.message}")
+        warn(f"continuing without the model's draft head (an optional file that speeds up generation): {error.message}")
     except KeyboardInterrupt:
-        typer.echo("skipped; the next `meshd run` that loads the model fetches it", err=True)
+        typer.echo("skipped; the next `meshd run` that loads the model downloads this optional file", err=True)

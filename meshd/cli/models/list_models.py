@@ -41,7 +41,7 @@ def _readable(store: ModelStore) -> list[StoredModel]:
     try:
         store.name_strays()
     except (StateError, StoreFull) as error:
-        warn(f"models that were copied in are not shown: {error.message}")
+        warn(f"models that were copied into the models folder by hand are not shown: {error.message}")
     found = store.models()
     for name in sorted(set(names) - {model.name for model in found}):
         warn(f"{name} cannot be read from {store.root}: `meshd verify {name}` says why")

@@ -40,7 +40,7 @@ def remove(
 
     If the room has run a model, you are asked whether to delete it on all devices (only in a terminal)."""
     if in_room and models_dir is not None:
-        raise UsageError("--room deletes from the store of each node, so leave out --models-dir")
+        raise UsageError("--room deletes from each node's own models folder, so leave out --models-dir")
     folder = state_dir(state)
     store = background.store(folder, models_dir)
     asks = in_room is None and models_dir is None and can_ask()
@@ -152,7 +152,7 @@ def _delete(meant: str, store: ModelStore, state: Path) -> int:
     from meshd.node.log_file import log_deletion
 
     freed_bytes = store.remove(meant)
-    log_deletion(state, "rm", f"{meant} is deleted: a person has ordered that")
+    log_deletion(state, "rm", f"{meant} is deleted: requested by a user")
     return freed_bytes
 
 

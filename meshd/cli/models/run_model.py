@@ -103,9 +103,14 @@ def run(
             "--keepalive", "--keep-alive", metavar="TIME", help="Unload the model after this idle time: 5m, 0."
         ),
     ] = None,
-    here: Annotated[bool, typer.Option("--here", help="Serve it on this device only, not in the whole room.")] = False,
+    here: Annotated[
+        bool, typer.Option("--here", help="Serve the model on this device only, not in the whole room.")
+    ] = False,
     from_disk: Annotated[
-        bool, typer.Option("--from-disk", help="If it is too large for the room, run the rest slowly from disks.")
+        bool,
+        typer.Option(
+            "--from-disk", help="If the model is too large for the room's memory, run the rest slowly from disks."
+        ),
     ] = False,
     kv_type: KvTypeOption = None,
     join: Annotated[
@@ -138,7 +143,9 @@ def run(
             client, name = launch.serve(given, here=here, from_disk=from_disk, kv_type=kv_type or "")
         except UsageError as error:
             if name and name.isalpha() and question:
-                raise UsageError(f"{error.message} (a question without a model goes into quotes)") from None
+                raise UsageError(
+                    f"{error.message} (to send a prompt without naming a model, put it in quotes)"
+                ) from None
             raise
         shown = label(name, given or name)
         if keep_alive is not None:
@@ -210,7 +217,7 @@ def _arguments(model: str | None, words: Sequence[str]) -> tuple[str | None, str
         if not words and (model == "-" or (len(model.split()) > 1 and not _is_path(model))):
             return _arguments(None, [model])
     if words and not "".join(words).strip():
-        raise UsageError("QUESTION is empty: give one, or leave it out to chat")
+        raise UsageError("QUESTION is empty: give a prompt, or leave it out to chat")
     question = text_of(" ".join(word for word in words if word != "-" or len(words) > 1), "QUESTION")
     expected = list(words) == ["-"]
     piped = expected or (sys.stdin is not None and not _at_terminal() and ((model and not words) or _has_input()))
@@ -251,9 +258,9 @@ def _offer(launch: Launch, *, as_json: bool) -> str | None:
         return None
     typer.echo(f"\n{resources.summary()}")
     if resources.engines == {"torch"}:
-        typer.echo("After `meshd install gguf` most of these take a third of the memory.")
+        typer.echo("After `meshd install gguf` most of these models take a third of the memory.")
     if not (_at_terminal() and sys.stdout.isatty()):
-        typer.echo("`meshd run MODEL` starts one. `meshd search WORDS` finds more, also on huggingface.co.")
+        typer.echo("`meshd run MODEL` starts a model. `meshd search WORDS` finds more, also on huggingface.co.")
         return None
     numbered = {"": _first(found), **_numbered(found)}
     try:
@@ -346,7 +353,7 @@ class Launch:
         """
         if here and (from_disk or kv_type):
             flag = "--from-disk" if from_disk else "--kv-type"
-            raise UsageError(f"{flag} is for a model of the whole room: leave out --here")
+            raise UsageError(f"{flag} only applies to a model that the whole room serves: leave out --here")
         settings, running = self._settings, self._client is not None
         self._from_disk = from_disk
         self._kv_type = kv_type
@@ -478,7 +485,8 @@ class Launch:
         if self._foreign:
             if not named:
                 raise UsageError(
-                    f"the node at {self._foreign[0]} takes a model's name: run `meshd pull` for files on its device"
+                    f"the node at {self._foreign[0]} takes a model's name: to use a file, "
+                    "first import it with `meshd pull` on that node's device"
                 )
             return without_host(base) + suffix, ""
         model = self._store.find(self._store.name_of(base)) if named else None
@@ -581,7 +589,7 @@ class Launch:
         verdict = _shortage_of_memory(resources, name, SizedModel.estimated(name, size_bytes, engine))
         if verdict and not self._from_disk:
             _note(f"the room is at least {short_text(verdict)} for this file")
-            _note("it is stored now, and loads by itself when another device joins")
+            _note("the model is stored now, and loads by itself when another device joins")
         require_engine(self._with_engine(resources, engine), name, engine)
 
     def _with_engine(self, resources: Resources, engine: str) -> Resources:
@@ -590,7 +598,7 @@ class Launch:
 
         if engine in resources.engines or forbidden(self._settings):
             return resources
-        _note("the engine for this model is missing; installing it")
+        _note("the inference engine for this model is missing; installing it")
         add_engine(ENGINES[engine].choice if engine in ENGINES else engine, self._settings)
         return self.resources()
 

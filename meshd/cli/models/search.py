@@ -54,7 +54,7 @@ def search(
     if asked:
         try:
             if background.settings(folder, []).offline:
-                raise LocalError("the setting `offline` forbids it")
+                raise LocalError("the setting `offline` forbids internet access")
             hits = followed_by(hits, list(on_hub(asked)))
         except LocalError as error:
             if not hits:

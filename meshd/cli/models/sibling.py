@@ -47,7 +47,7 @@ def fetch_if_faster(name: str, peers: PeersDocument, status: StatusDocument, sto
         )
         pull.fetch(sibling.name, store, reuse=True)
     except MeshdError as error:
-        warn(f"continuing without the draft model {sibling.name}: {error.message}")
+        warn(f"continuing without the draft model {sibling.name}, which only speeds up generation: {error.message}")
     except KeyboardInterrupt:
         typer.echo(f"skipped; `meshd pull {sibling.name}` resumes the download", err=True)
 
@@ -68,8 +68,8 @@ def planned_draft(large: LocalModel, given: str | None, state: Path, *, devices:
         return None
     if (found := stored_sibling(sibling, store)) is None:
         typer.echo(
-            f"the draft model {sibling.name} is not stored here; `--draft {sibling.name}` downloads it and includes it"
-            " in the plan",
+            f"the draft model {sibling.name} is not stored here (it is optional, and speeds up "
+            f"generation); `--draft {sibling.name}` downloads it and includes it in the plan",
             err=True,
         )
         return None

@@ -111,8 +111,8 @@ def _left_behind(own: ModelEntry, theirs: Mapping[str, ModelEntry]) -> str:
     if not gaps:
         return f"it still runs on {', '.join(theirs)}, so `meshd ps` lists it"
     return (
-        f"the room can no longer serve it, unless {' or '.join(theirs)} has the memory to take over layers"
-        f" {format_ranges(gaps)}. `meshd run {own.model}` loads it here again"
+        f"the room can no longer serve the model, unless {' or '.join(theirs)} has the memory to take "
+        f"over layers {format_ranges(gaps)}. `meshd run {own.model}` loads it here again"
     )
 
 

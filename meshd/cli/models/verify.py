@@ -98,7 +98,10 @@ def _refusal(report: ModelCheck) -> str:
     if not report.damaged:
         return f"{report.name} is damaged: {report.reason}"
     text = repair_log.RepairEvent(0.0, "unrepaired", tuple(report.damaged), report.reason).text(report.name)
-    return f"{text}. Pull it again, or run it in a room with a device that has it"
+    return (
+        f"{text}. Download the model again with `meshd pull`, or run it in "
+        "a room where another device has an intact copy"
+    )
 
 
 def _verify(report: ModelCheck, store: ModelStore, path: Path, state: Path, progress: Progress) -> None:
@@ -133,7 +136,7 @@ def _verify(report: ModelCheck, store: ModelStore, path: Path, state: Path, prog
         for sidecar, wanted in sidecars_of(manifest).items():
             if (path / sidecar.file).exists() and not sidecar.is_in(path, wanted):
                 report.damaged = [sidecar.file]
-                raise LocalError(f"a node fetches a {sidecar} again only when it starts")
+                raise LocalError(f"a node fetches a {sidecar} again only when it starts: run `meshd restart`")
     if unfinished:
         raise LocalError(unfinished)
     discarded = any(QSPEC_FILE in entry.names for entry in restored)

@@ -24,9 +24,11 @@ def engine_advice(source: Source, folder: Path) -> str:
     if source.mixture:
         return "" if has_llama else f"{source.name} needs llama.cpp, which is not installed here (`meshd install gguf`)"
     if source.is_gguf:
-        widened = f"without llama.cpp, {source.name} is dequantised to 16 bits for torch"
+        widened = f"without llama.cpp, {source.name} is converted to larger 16-bit weights for torch"
         return (
-            "" if has_llama else f"{widened}. To keep it as small as its file, run `meshd install gguf` and pull again"
+            ""
+            if has_llama
+            else f"{widened}. To keep the model as small as its file, run `meshd install gguf` and pull again"
         )
     if ENGINES["torch"].installed:
         return ""

@@ -29,7 +29,7 @@ def evict_for(state: Path, store: ModelStore, room: OwnRoom, needed_bytes: int) 
     try:
         evicted = room.evict(needed_bytes)
     except (KeeperAway, KeeperFailed) as error:
-        warn(f"could not free disk space by deleting spare layers: {error}")
+        warn(f"could not free disk space by deleting the backup copies of other devices' layers: {error}")
         return
     if evicted.refusal:
         raise StoreFull(evicted.refusal)

@@ -61,15 +61,24 @@ def pull(
     quantize: Annotated[
         str | None, typer.Option("--quantize", metavar="TYPE", help="Quantise a checkpoint to GGUF: Q4_K_M, Q8_0, ...")
     ] = None,
-    stored_as: Annotated[str | None, typer.Option("--name", metavar="NAME", help="Store it under this name.")] = None,
+    stored_as: Annotated[
+        str | None, typer.Option("--name", metavar="NAME", help="Store the model under this name.")
+    ] = None,
     chat_template: Annotated[
-        Path | None, typer.Option("--chat-template", metavar="FILE", help="Use this Jinja template instead of its own.")
+        Path | None,
+        typer.Option(
+            "--chat-template", metavar="FILE", help="Use this Jinja chat template instead of the model's own."
+        ),
     ] = None,
     mmproj: Annotated[
         Path | None, typer.Option("--mmproj", metavar="FILE", help="Use this vision projector for images.")
     ] = None,
     allow_zeros: Annotated[
-        bool, typer.Option("--allow-zeros", help="Accept a complete file whose zeros look like an unfinished download.")
+        bool,
+        typer.Option(
+            "--allow-zeros",
+            help="Accept a complete file even if its runs of zero bytes make it look like an unfinished download.",
+        ),
     ] = False,
     # A node passes this hidden flag when it updates a model.
     if_newer: Annotated[bool, typer.Option("--if-newer", hidden=True)] = False,
@@ -132,7 +141,7 @@ def _leave_trial_to_node(spec: ModelSpec, folder: Path, store: ModelStore, state
     if not is_slow_to_record(spec) or embedder_in(folder) is not None or trial_verdict.exists(folder):
         return False
     if replaced := _name_to_replace(spec, store, state):
-        warn(f"the current {replaced} keeps its name until the new one has passed its trial run")
+        warn(f"the current {replaced} keeps its name until the new one has passed its trial run (a test of its output)")
     return not replaced
 
 
@@ -216,7 +225,7 @@ def fetch(
             if facts.fault and variant is not None and variant.template is not None:
                 raise ModelRefused(f"--chat-template: {facts.fault}")
             if facts.fault or facts.warning:
-                warn(f"chats will be refused: {facts.fault}" if facts.fault else facts.warning)
+                warn(f"chat requests to this model will be refused: {facts.fault}" if facts.fault else facts.warning)
 
         quantised = ENGINES["llama"].installed
         keepers = None

@@ -45,7 +45,11 @@ def qspec(
         path = record(stored.path, out, progress, draft=draft)
     found = QspecFile(path, stored.manifest.spec)
     document = {"model": stored.name, "digest": found.digest, "prompts": len(found.golden), "path": str(path)}
-    typer.echo(json.dumps(document) if as_json else f"{stored.name}: {len(found.golden)} golden prompts in {path}")
+    typer.echo(
+        json.dumps(document)
+        if as_json
+        else f"{stored.name}: {len(found.golden)} test prompts and their reference outputs saved in {path}"
+    )
 
 
 def can_record(dtype: str) -> bool:
@@ -82,6 +86,9 @@ def record(
             downloads.discard(draft.parent)
     if child.returncode != 0:
         kind = ModelRefused if child.returncode == REFUSED else LocalError
-        raise kind(f"the qspec was not recorded: {said[-1] if said else f'exit {child.returncode}'}")
+        raise kind(
+            "the model's reference outputs (qspec) were not recorded: "
+            f"{said[-1] if said else f'exit {child.returncode}'}"
+        )
     progress("qspec", size, size)
     return out if out is not None else folder / QSPEC_FILE

@@ -22,7 +22,8 @@ def dashboard(
     url: NodeUrl = None,
     state: StateDir = None,
     only_print: Annotated[
-        bool, typer.Option("--print", help="Print the address, with its key, and open nothing.")
+        bool,
+        typer.Option("--print", help="Print the dashboard's address, with the API key, instead of opening a browser."),
     ] = False,
 ) -> None:
     """Open the dashboard in a browser, with the key if one is needed."""
@@ -34,7 +35,7 @@ def dashboard(
     key = "" if right == "all" else api_key(state_dir(state))
     if key is None and right == "none":
         raise Unauthorized(
-            f"{base} asks for a key: set MESHD_API_KEY to what `meshd key show --api` prints on its device"
+            f"{base} asks for an API key: set MESHD_API_KEY to what `meshd key show --api` prints on its device"
         )
     page = f"{base}/#key={quote(key)}" if key else f"{base}/"
     if only_print or not webbrowser.open(page):

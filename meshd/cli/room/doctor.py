@@ -95,14 +95,18 @@ def shown(documents: Documents, found: Sequence[Finding]) -> RenderableType:
             gone.append(f"  without {name}: {effect}")
     behind = behind_gateways(documents.peers)
     for gateway, names in behind.items():
-        cure = "unless a second device has `meshd remote on`"
-        gone.append(f"  without {gateway}: no connection to {', '.join(names)}, reached through it now, {cure}")
+        cure = "run `meshd remote on` on a second device to avoid that"
+        gone.append(f"  without {gateway}: no connection to {', '.join(names)}, whose traffic {gateway} relays; {cure}")
     gateways = sole_gateways(documents.status, documents.peers)
     gone += [f"  {gateway_loss_words(name)}" for name in gateways if name not in behind]
     if not gone:
         loaded = [hive for hive in hives if not hive.idle] or hives
         whole = all(hive.is_whole for hive in loaded)
-        gone = ["  any one of them: every layer is still there" if whole else "  layers are missing already"]
+        gone = [
+            "  any one of them: the other nodes still have every layer"
+            if whole
+            else "  some of the model's layers are missing already"
+        ]
     lines += map(Text, gone)
     if documents.serving and not documents.hive.missing:
         lines.append(Text(f"\nwhat if one more device, like the fastest, serves {documents.hive.model}"))

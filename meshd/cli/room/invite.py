@@ -58,7 +58,9 @@ def invite(
     vpn: Annotated[
         bool, typer.Option("--vpn", help="For a remote device: use the WireGuard or Tailscale address.")
     ] = False,
-    ttl: Annotated[str, typer.Option("--ttl", metavar="TIME", help="How long it is valid: 15m, 8h or 30d.")] = "1h",
+    ttl: Annotated[
+        str, typer.Option("--ttl", metavar="TIME", help="How long the invite is valid: 15m, 8h or 30d.")
+    ] = "1h",
     *,
     in_full: Annotated[
         bool, typer.Option("--all", help="Also print a QR code, and the commands for a device without Python.")
@@ -73,7 +75,7 @@ def invite(
     If the room has no key yet, the node creates one and starts listening on the network."""
     ttl_s, folder = _ttl_s(ttl), state_dir(state)
     if revoke and ask_only:
-        raise UsageError("--revoke revokes invites of both kinds; leave out --ask-only")
+        raise UsageError("--revoke revokes both device invites and chat-only links; leave out --ask-only")
     urls = urls_of(url) if url else [own_node.url(folder, state)]
     with Client(urls, key=api_key(folder), timeout_s=REQUEST_TIMEOUT_S) as client:
         was_ready = status_of(client).state == ModelState.READY
@@ -116,9 +118,9 @@ def _await_key(client: Client, *, was_ready: bool) -> None:
     """Wait for the node to restart with its new key, but wait only briefly for its model to reload."""
     with suppress(RequestFailed):  # A rejected request means that the node has restarted and now requires the key.
         if not wait_for(lambda: status_of(client).mesh_ids):
-            raise LocalError("the node did not restart with its new key; see its log, or start it: meshd start")
+            raise LocalError("the node did not restart with its new mesh key; see `meshd logs`, or run `meshd start`")
         if was_ready and not wait_for(lambda: status_of(client).state == ModelState.READY, JOIN_TIMEOUT_S):
-            typer.echo("Its model is still loading.", err=True)
+            typer.echo("The node's model is still loading.", err=True)
 
 
 def _show(made: Mapping[str, Any], *, in_full: bool) -> None:
@@ -146,7 +148,7 @@ def _show_ways_to_join(made: Mapping[str, Any], *, in_full: bool) -> None:
         typer.echo("`meshd invite --all` adds a QR code, and the commands for a device without Python.")
         return
     _show_code(made["qr"])
-    typer.echo(f"\nOn a Linux or a Mac without Python, paste this line instead:\n\n{fetching_python(made['line'])}\n")
+    typer.echo(f"\nOn Linux or macOS without Python, paste this line instead:\n\n{fetching_python(made['line'])}\n")
     typer.echo(f"On Windows without Python, first run this and open a new terminal: {PYTHON_BY_WINGET}\n")
 
 
@@ -162,7 +164,10 @@ def _show_revoked(answer: Mapping[str, Any], *, as_json: bool) -> None:
     done = f"{answer['revoked']} {'invite' if answer['revoked'] == 1 else 'invites'} revoked; devices that joined stay"
     typer.echo(json.dumps(answer, indent=2) if as_json else done)
     if answer["unreached"]:
-        typer.echo(f"not confirmed by {', '.join(answer['unreached'])}; the node keeps trying", err=True)
+        typer.echo(
+            f"not confirmed by {', '.join(answer['unreached'])}, where invites may still work; this node keeps trying",
+            err=True,
+        )
     if notice := answer.get("notice"):
         warn(notice)
 
@@ -261,7 +266,9 @@ def _rejoin(text: str, folder: Path, state: Path | None) -> None:
             raise
         names = wait_for(lambda: [peer.name for peer in peers_of(client).peers if peer.is_alive], JOIN_TIMEOUT_S)
     if not names:
-        raise LocalError(f"{address} has answered, but no member is alive here yet; see `meshd doctor`")
+        raise LocalError(
+            f"{address} has answered, but this device is not connected to any node of the room yet; run `meshd doctor`"
+        )
     typer.echo(f"in the room with {', '.join(names)}")
 
 
@@ -306,9 +313,9 @@ def _start_at_boot(folder: Path) -> bool:
             raise LocalError(f"{service.file} starts another node")
         put_in_place(service)
     except LocalError as error:
-        warn(f"this device does not start at boot: {error.message}")
+        warn(f"this device's node does not start at boot: {error.message}")
         return False
-    typer.echo(f"it starts at boot ({service.kind}); `meshd leave` undoes that", err=True)
+    typer.echo(f"the node starts at boot ({service.kind}); `meshd leave` undoes that", err=True)
     if warning := service.warning():
         warn(warning)
     return True
@@ -355,7 +362,7 @@ def _take_key(link: JoinLink, state: Path) -> str:
     except Forbidden:
         if held is None:
             raise
-        typer.echo("the invite is no longer valid, but this device has its mesh key already", err=True)
+        typer.echo("the invite is no longer valid, but this device has the room's mesh key already", err=True)
         return held.mesh_id()
     if ring is None or key not in ring.keys:
         consent.record(state, allowed=False)  # Any earlier consent to upgrades applied to a different room.
@@ -364,7 +371,7 @@ def _take_key(link: JoinLink, state: Path) -> str:
             former = path.with_name(f"{path.name}.{ring.mesh_id()}")
             mesh_key.save(former, ring)
             forget_conversations(state)
-            typer.echo(f"this device leaves its former room, whose key is now in {former}", err=True)
+            typer.echo(f"this device leaves its former room, whose mesh key is now in {former}", err=True)
         mesh_key.save(path, KeyRing((key,)))
     write_peers(state / "peers", seeds)
     return key.mesh_id()
@@ -387,7 +394,7 @@ def redeem(link: JoinLink) -> tuple[MeshKey, list[Endpoint]]:
             " in"
         ) from None
     except (ValueError, RecursionError, BadFrame, httpx.InvalidURL):
-        raise LocalError(f"{link.address} is not the node that made this invite; ask for a new one") from None
+        raise LocalError(f"{link.address} is not the node that made this invite; ask for a new invite") from None
     return MeshKey(welcome.secret), list(
         dict.fromkeys((*link.mesh[:1], bound.reached_at([link.http]) or bound, *others))
     )

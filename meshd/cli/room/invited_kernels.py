@@ -43,8 +43,8 @@ def take_kernels(link: JoinLink) -> None:
                 kernels.keep(target, _fetch_untrusted(link, target))
     except (LocalError, OSError) as error:
         warn(
-            f"could not fetch CPU kernels from the inviting node: {error}; this device will try to compile them, as"
-            " `meshd status` shows"
+            "could not fetch CPU kernels (optimised inference code) from the inviting node: "
+            f"{error}; this device will try to compile them, as `meshd status` shows"
         )
 
 
@@ -57,7 +57,7 @@ def _waiting_for(target: build.Target) -> Iterator[None]:
         while not done.wait(PROGRESS_S):
             note(f"  {time.monotonic() - began:.0f} s: the inviting node is compiling {target.file}")
 
-    note(f"fetching this device's kernels, {target.file}")
+    note(f"fetching this device's kernels (optimised inference code), {target.file}")
     threading.Thread(target=tick, daemon=True).start()
     try:
         yield
@@ -78,13 +78,13 @@ def _fetch_untrusted(link: JoinLink, target: build.Target) -> bytes:
             for piece in response.iter_raw():
                 body += piece
                 if len(body) > _MAX_BYTES or time.monotonic() > give_up:
-                    raise LocalError("its response is too large or too slow")
+                    raise LocalError("the inviting node's response is too large or too slow")
     except httpx.RequestError as error:
-        raise LocalError(f"it does not answer ({why(error)})") from None
+        raise LocalError(f"the inviting node does not answer ({why(error)})") from None
     except httpx.InvalidURL:
         raise LocalError("the link's address is damaged") from None
     if response.status_code != HTTPStatus.OK:
-        raise LocalError(_cause_untrusted(body) or f"it answers HTTP {response.status_code}")
+        raise LocalError(_cause_untrusted(body) or f"the inviting node returned HTTP {response.status_code}")
     library = body[_TAG_BYTES:]
     if not hmac.compare_digest(body[:_TAG_BYTES], exchange.kernels_tag(key, target.file, library)):
         raise LocalError("the download is not from the node that made this invite")

@@ -15,11 +15,14 @@ def next_steps(state: Path, former_id: str) -> list[str]:
     room = background.peers(state)
     steps = []
     if room is None:
-        steps.append("this device's node does not answer, so absent members are unknown: each one needs the new key")
+        steps.append(
+            "this device's node does not answer, so meshd cannot list the room's offline devices: "
+            "each of them needs the new key to rejoin (`meshd key show` prints it)"
+        )
     elif absent := [peer.name for peer in room.peers if not (peer.is_alive or peer.blocked)]:
         steps.append(
-            f"absent now: {', '.join(absent)}. To come back, each needs the line that `meshd key show` prints,"
-            " and then `meshd key use`"
+            f"absent now: {', '.join(absent)}. To rejoin the room, each of these devices must run "
+            "the command that `meshd key show` prints here, and then `meshd key use`"
         )
     if _may_use_room_ca(state, room):
         steps += [

@@ -19,8 +19,10 @@ from meshd.links.identity.mesh_key import KeyRing, MeshKey, parse_keys
 from meshd.system.state_folder import holder_of
 
 app = typer.Typer(help="Manage the mesh key, the room's shared secret.", no_args_is_help=True)
-MeshKeyFile = Annotated[Path | None, typer.Option("--mesh-key", envvar="MESHD_MESH_KEY", help="The key file.")]
-Read = Annotated[bool, typer.Option("--read", help="The read-only key for monitoring, which survives a key rotation.")]
+MeshKeyFile = Annotated[Path | None, typer.Option("--mesh-key", envvar="MESHD_MESH_KEY", help="The mesh key file.")]
+Read = Annotated[
+    bool, typer.Option("--read", help="The read-only key for monitoring, which stays valid when the mesh key changes.")
+]
 
 
 def _path(state: Path | None, given: Path | None) -> Path:
@@ -38,7 +40,7 @@ def _with(path: Path, *keys: MeshKey) -> KeyRing:
 def _keyless(path: Path, state: Path) -> str:
     """Return a restart hint if a daemon runs without a key (and so on loopback only), else ""."""
     pid = None if file_exists(path, "--mesh-key") else holder_of(state)
-    return f"meshd (process {pid}) runs without a key: stop it and start it again" if pid else ""
+    return f"meshd (process {pid}) runs without a mesh key: stop it and start it again" if pid else ""
 
 
 def _print_kept(ring: KeyRing, *added: MeshKey) -> None:
@@ -52,11 +54,11 @@ def _print_kept(ring: KeyRing, *added: MeshKey) -> None:
 def _new_read_key(state: Path) -> str:
     key = read_key.generate()
     read_key.save(state, key)
-    typer.echo("made a read key; other devices accept it after `meshd key add KEY`", err=True)
+    typer.echo("made a read-only key for monitoring; other devices accept it after `meshd key add KEY`", err=True)
     return key
 
 
-@app.command(short_help="Create a key and print the command that adds it.")
+@app.command(short_help="Create a mesh key and print the command that adds it.")
 def new(state: StateDir = None, file: MeshKeyFile = None, read: Read = False) -> None:
     """Create a key and print the command that adds it on the other devices.
 
@@ -126,7 +128,7 @@ def _show_authority(key: MeshKey, state: Path, *, as_json: bool) -> None:
         typer.echo(f"SHA-256 fingerprint: {sha256}", err=True)
 
 
-@app.command(short_help="Add the key of another device.")
+@app.command(short_help="Add the mesh key of another device.")
 def add(
     line: Annotated[
         list[str] | None,
@@ -139,11 +141,11 @@ def add(
     text = " ".join(line or ["-"])
     if text == "-":
         if sys.stdin is not None and sys.stdin.isatty():
-            typer.echo("paste the line and press Enter:", err=True)
+            typer.echo("paste the line that `meshd key show` printed, and press Enter:", err=True)
         text = typed(lambda stdin: stdin.readline() if stdin.isatty() else stdin.read())
     if read_key.PREFIX in text:
         read_key.save(state_dir(state), read_key.parse(text))
-        typer.echo(f"the read key is in {state_dir(state) / read_key.FILE}")
+        typer.echo(f"the read-only monitoring key is in {state_dir(state) / read_key.FILE}")
         return
     keys = parse_keys(text)
     path = _path(state, file)
@@ -151,14 +153,14 @@ def add(
     ring = _with(path, *keys)
     mesh_key.save(path, ring)
     running = holder_of(state_dir(state))
-    taken_up = keyless or ("the running meshd reads it within seconds" if running else "next: meshd start")
+    taken_up = keyless or ("the running meshd loads the key within seconds" if running else "next: meshd start")
     typer.echo(f"{', '.join(key.mesh_id() for key in keys)} added to {path}; {taken_up}")
     _print_kept(ring, *keys)
 
 
 @app.command()
 def use(
-    mesh_id: Annotated[str | None, typer.Argument(help="Which key (default: the one added last).")] = None,
+    mesh_id: Annotated[str | None, typer.Argument(help="The ID of the mesh key (default: the one added last).")] = None,
     state: StateDir = None,
     file: MeshKeyFile = None,
 ) -> None:
@@ -176,7 +178,7 @@ def use(
 
 @app.command()
 def drop(
-    mesh_id: Annotated[str | None, typer.Argument(help="Which key (default: the last).")] = None,
+    mesh_id: Annotated[str | None, typer.Argument(help="The ID of the mesh key (default: the last).")] = None,
     state: StateDir = None,
     file: MeshKeyFile = None,
 ) -> None:

@@ -62,10 +62,13 @@ def hive(
     watch: Watch = False,
     as_json: Json = False,
     check: Annotated[
-        bool, typer.Option("--check", help="Exit with 0 if healthy, 3 if a layer has one replica, 4 if one is missing.")
+        bool,
+        typer.Option(
+            "--check", help="Exit with 0 if healthy, 3 if a layer is on one node only, 4 if a layer is missing."
+        ),
     ] = False,
     model: Annotated[
-        str, typer.Option("--model", help="Only this model. --json and --check default to the node's first.")
+        str, typer.Option("--model", help="Only this model. --json and --check default to the node's first model.")
     ] = "",
 ) -> None:
     """Show how many nodes hold each layer, and any gaps."""
@@ -198,8 +201,7 @@ def hive_table(document: HiveDocument, gateways: Sequence[str] = ()) -> Renderab
     for start, end, replicas in document.stages:
         table.add_row(f"{start}..{end}", str(replicas))
     notes = [
-        f"{gap} only as a spare, on a disk" if document.has_spares([gap]) else f"missing {gap}"
-        for gap in document.absent
+        f"{gap} only as a backup on disk" if document.has_spares([gap]) else f"missing {gap}" for gap in document.absent
     ]
     if gone := document.gone:
         notes.append(f"{gone.text}: {gone.remedy}")
@@ -259,7 +261,7 @@ def routes_table(document: Mapping[str, Any]) -> RenderableType:
                 str(arm["samples"]),
             )
         tables.append(table)
-    return Group(*tables) if tables else Text("no routes yet")
+    return Group(*tables) if tables else Text("no routes yet (sequences of nodes that together run the whole model)")
 
 
 def status_table(document: Mapping[str, Any]) -> RenderableType:

@@ -55,7 +55,7 @@ _UNRESPONSIVE_TIMEOUT_S: Final = 30.0  # An installation counts as failed if the
 def upgrade(
     in_room: Annotated[bool, typer.Option("--room", help="Upgrade all devices to this one's version.")] = False,
     accept_gap: Annotated[
-        bool, typer.Option("--accept-gap", help="Also restart a device that has the only replica of some layers.")
+        bool, typer.Option("--accept-gap", help="Also restart a device whose layers no other device has loaded.")
     ] = False,
     downgrade: Annotated[bool, typer.Option("--downgrade", help="Also replace a newer version.")] = False,
     timeout: Timeout = 600.0,
@@ -121,7 +121,10 @@ def _with_kernels_for(name: str, runs: NodeBuild, build: BuildWheel) -> BuildWhe
     try:
         kernels.supply(() if has_its_best else targets)
     except InstallFailed as error:
-        warn(f"{error}; {name} will try to compile them, as `meshd status` shows there")
+        warn(
+            f"{error}; {name} will try to compile its optimised CPU code "
+            "(kernels) itself, as `meshd status` shows there"
+        )
     return structs.replace(build, wheel=with_kernels(build.wheel, targets))
 
 
@@ -176,18 +179,20 @@ class Rollout:
             raise LocalError(f"{name} stays at {before.version}, and {stops}: {failure}")
         if alone := self._wait_until_redundant(node):
             raise LocalError(
-                f"layers {', '.join(alone)} are on {name} alone, so {stops}; add a device, or pass --accept-gap,"
-                " and while it restarts, requests fail or run slowly from a spare"
+                f"layers {', '.join(alone)} are on {name} alone, so {stops}; add a device, "
+                f"or pass --accept-gap to upgrade anyway: while {name} restarts, requests "
+                "fail or run slowly from another device's disk"
             )
         node = self._view(node) or node
-        _note(f"{name}: handing its requests over, and testing {build.version}")
+        _note(f"{name}: moving its requests to other devices, and testing {build.version}")
         self._order(node, TryBuild(build.build, self._timeout_s))
         if failure := self._try(node, before, build):
             came_back = self._until_it_serves(node, lambda runs: runs.phase == "idle")
             back = f"was rolled back to {before.version}" if came_back else "has not come back yet"
-            cause = (came_back and came_back.failure.removeprefix("it was refused")) or failure
+            cause = (came_back and came_back.failure.removeprefix("the upgrade was refused")) or failure
             raise LocalError(
-                f"{build.version} does not work on {name}: {cause}. It {back}, and {stops}; see `meshd logs --node {name}`"
+                f"{build.version} does not work on {name}: {cause}. The device "
+                f"{back}, and {stops}; see `meshd logs --node {name}`"
             )
         self._wait_until_redundant(node)
         _note(f"{name}: {build.version} works; making the upgrade permanent")
@@ -197,7 +202,7 @@ class Rollout:
             cause = (
                 "has not come back"
                 if runs is None
-                else f"runs {_named(runs)}: {runs.failure or 'it was installed anew'}"
+                else f"runs {_named(runs)}: {runs.failure or 'meshd was reinstalled'}"
             )
             raise LocalError(f"{name} {cause}; {stops}")
 
@@ -208,14 +213,14 @@ class Rollout:
         while (now := time.monotonic()) < min(give_up, heard + _UNRESPONSIVE_TIMEOUT_S):
             if (runs := self.build_of(node)) is not None:
                 if runs.phase != "preparing":
-                    return "" if runs.phase == "prepared" else runs.failure or "it has restarted meanwhile"
+                    return "" if runs.phase == "prepared" else runs.failure or "the node has restarted meanwhile"
                 heard = now
             time.sleep(_POLL_S)
-        return "it does not respond, or the installation timed out"
+        return "the node does not respond, or the installation timed out"
 
     def _try(self, node: PeerEntry, before: NodeBuild, build: BuildWheel) -> str:
         """Wait until the node serves requests with the new build. Return the reason for a failure, or "" on success."""
-        failure, give_up = "it does not come up", time.monotonic() + HAND_OVER_S + self._timeout_s
+        failure, give_up = "the node does not start", time.monotonic() + HAND_OVER_S + self._timeout_s
         while time.monotonic() < give_up:
             time.sleep(_POLL_S)
             if (runs := self.build_of(node)) is None or runs.phase == "leaving":
@@ -225,7 +230,7 @@ class Rollout:
             if runs.build != build.build or (runs.trouble and not before.trouble):
                 with suppress(LocalError):  # If this command is lost, the node still rolls back after its timeout.
                     self._order(node, BuildVerdict(runs.build, keep=False))
-                return runs.trouble or f"build {runs.build[:12]} came up in its place"
+                return runs.trouble or f"build {runs.build[:12]} started instead"
             if self._serves(node):
                 return ""
         return failure
@@ -318,12 +323,15 @@ def _why_left_alone(node: PeerEntry, runs: NodeBuild | None, build: BuildWheel, 
     if runs is None and node.version == LEGACY_VERSION:
         return "its meshd is too old for this; docs/upgrade.md says how to upgrade it once by hand"
     if runs is None:
-        return "it does not answer; run this again when it is back"
+        return "the device does not answer; run this command again when it is back online"
     if _is_older(build.version, runs.version) and not downgrade:
-        return f"it runs the newer version {runs.version}; --downgrade replaces that"
+        return f"the device runs the newer version {runs.version}; --downgrade replaces that version"
     # A drained node cannot demonstrate that the new build serves requests.
     if node.state == NodeStatus.DRAINING and node.status.on_ac is False:
-        return runs.refusal or "it is drained and on battery; plug it in, and run this again"
+        return (
+            runs.refusal
+            or "the device is on battery and is not accepting requests; plug it in, and run this command again"
+        )
     return runs.refusal
 
 

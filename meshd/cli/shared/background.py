@@ -161,7 +161,10 @@ def logout_warning(system_name: str, environ: Mapping[str, str]) -> str:
     risks = {"Darwin": "macOS may cut this node off from the network", "Windows": "Windows may end this node"}
     if system_name not in risks or not environ.get("SSH_CONNECTION"):
         return ""
-    return f"{risks[system_name]} when this SSH session ends; to keep it, run `meshd stop` and `meshd service install`"
+    return (
+        f"{risks[system_name]} when this SSH session ends; to keep the node "
+        "running, run `meshd stop` and `meshd service install`"
+    )
 
 
 def stop(state: Path) -> bool:
@@ -187,7 +190,7 @@ def last_error(state: Path) -> str:
         log.seek(max(log.seek(0, os.SEEK_END) - 4096, 0))
         line = log.read().decode(errors="replace").strip().rpartition("\n")[2]
         if line.startswith("meshd: "):
-            hint = f" (flags are also keys of {state / 'meshd.toml'})" if "--" in line else ""
+            hint = f" (flags can also be set in {state / 'meshd.toml'})" if "--" in line else ""
             return line.removeprefix("meshd: ") + hint
     return f"see {state / LOG_FILE}"
 

@@ -29,7 +29,10 @@ from meshd.vocabulary import F16
 _POLL_S: Final = 0.2
 # A model must stay idle this long to count as idle, because it is briefly idle before the room plans its memory.
 _IDLE_S: Final = 3.0
-_NO_KV_TYPES: Final = "this node is an older meshd, which has no --kv-type: upgrade it, or ask another node"
+_NO_KV_TYPES: Final = (
+    "this node is an older meshd, which has no --kv-type: run "
+    "`meshd upgrade` on its device, or choose another node with --url"
+)
 
 _Model = TypeVar("_Model", OwnModel, ListedEntry)
 Poll = Callable[[], tuple[_Model, Waiting | None, bool]]
@@ -120,7 +123,7 @@ def _on_node(client: Client, wanted: str, *, here: bool, keep: bool) -> str:
     if model.judged.is_starting:
         _note("other nodes serve the model; this one joins them once it has loaded its layers")
     elif model.state in (ModelState.OBSERVER, ModelState.FAILED) and model.reason:
-        _note(f"other nodes serve the model; this one: {model.reason}")
+        _note(f"other nodes serve the model; this node does not: {model.reason}")
     _pass_on_warnings(client, model.model)
     return model.model
 

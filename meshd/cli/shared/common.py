@@ -53,10 +53,17 @@ from meshd.vocabulary import MB, Endpoint, is_model_name
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON document.")]
 Watch = Annotated[bool, typer.Option("--watch", help="Repeat every second until Ctrl-C.")]
 StateDir = Annotated[
-    Path | None, typer.Option("--state-dir", envvar="MESHD_STATE_DIR", help="The node's state folder.", metavar="DIR")
+    Path | None,
+    typer.Option(
+        "--state-dir",
+        envvar="MESHD_STATE_DIR",
+        help="The node's state folder, which holds its settings, keys and log.",
+        metavar="DIR",
+    ),
 ]
 ModelsDir = Annotated[
-    Path | None, typer.Option("--models-dir", metavar="DIR", help="The model store; default: that of the node.")
+    Path | None,
+    typer.Option("--models-dir", metavar="DIR", help="The models folder; default: the one that the node uses."),
 ]
 
 

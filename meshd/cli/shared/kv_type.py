@@ -23,6 +23,7 @@ KvTypeOption = Annotated[
         "--kv-type",
         parser=_parse,
         metavar="f16|q8",
-        help="How the room stores the model's KV cache: q8 nearly doubles the context. Default: as before, or f16.",
+        help="How the room stores the model's context (KV cache): q8 nearly "
+        "doubles the context length. Default: as before, or f16.",
     ),
 ]

@@ -81,7 +81,7 @@ def _unassigned_error(own: OwnModel, hive: HiveDocument) -> str:
     if hive.gone:
         cure = f"{hive.gone.text}: {hive.gone.remedy}. Otherwise {cure}"
     if own.state == ModelState.DRAINING:
-        cure = "`meshd resume` lets this node work again"
+        cure = "`meshd resume` lets this node accept requests again"
     return f"{missing}: {cure}"
 
 
@@ -114,7 +114,7 @@ def _halted(row: ListedEntry) -> Waiting:
     error = f"{row.name} cannot be loaded: {row.reason}"
     if row.digest is None:  # The download failed, so the model was never added to the model list.
         return Waiting("starting", None, 0.0, error)
-    stays = f"It loads automatically once that is fixed, unless you run `meshd stop {row.name} --room`"
+    stays = f"The model loads automatically once that is fixed, unless you run `meshd stop {row.name} --room`"
     lacks_memory = row.reason_code == ReasonCode.ROOM_TOO_SMALL and not row.gone
     return Waiting("starting", None, REPORTS_S, f"{error}. {stays}", lacks_memory)
 
@@ -132,7 +132,7 @@ def awaited(name: str, row: ListedEntry | None, hive: HiveDocument | None) -> st
     elif hive.absent:
         parts.append(f"no device has loaded layers {format_ranges(hive.absent)} of {name} yet")
     if hive.gone:
-        parts.append(f"{', '.join(hive.gone.names)} held them, and went offline")
+        parts.append(f"{', '.join(hive.gone.names)} held those layers, and went offline")
     return "; ".join(parts)
 
 

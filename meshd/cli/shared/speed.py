@@ -51,10 +51,10 @@ def words(found: Speedup | None) -> list[str]:
     """Return lines that describe how much one more device would speed up decode and the prefill of a long prompt."""
     if found is None:
         return [
-            "a single response: no faster; the device would add memory, or a replica",
+            "a single response: no faster; the device would add memory, or a replica (backup copy) of some layers",
             "(to add speed, each device must hold the whole model; docs/routing.md has the conditions)",
         ]
-    drafts = f", with a draft model whose acceptance rate is {DEFAULT_ACCEPTANCE_RATE * 100:.0f} %"
+    drafts = f", if a small draft model predicts {DEFAULT_ACCEPTANCE_RATE * 100:.0f} % of the tokens correctly"
     return [
         f"{what}: up to {factor:.2f} times as fast{condition}"
         if factor >= _MIN_NOTICEABLE_SPEEDUP

@@ -14,7 +14,7 @@ def findings(documents: Documents) -> Iterator[Finding]:
     for probe in documents.probes:
         if probe.certificate_expired:
             text = f"the HTTPS certificate of {probe.name} has expired, so browsers and apps refuse it"
-            remedy = "renew it there; with --tls auto, set that device's clock. For details:"
+            remedy = "renew the certificate on that device; with --tls auto, set that device's clock. For details:"
             command = shell("meshd", "status", *at(documents.node(probe.name)))
             yield Finding("expired_certificate", "error", text, remedy, command, (probe.name,))
     plain = tuple(peer.name for peer in documents.present if not peer.has_https and _is_open(peer))

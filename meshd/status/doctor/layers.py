@@ -61,7 +61,10 @@ def _add_replica(documents: Documents, layers: LayerRange) -> tuple[str, str, tu
     if documents.hive.listed:  # Every eligible device serves a listed model automatically.
         return "add a device; it loads layers automatically", shell("meshd", "invite"), ()
     if (name := _unused_node(documents, layers)) is None:
-        remedy = "add a device with `meshd invite`, or start a node for them on a device that runs none"
+        remedy = (
+            "add a device with `meshd invite`, or load these layers by running "
+            "this command on a device where meshd is not running yet"
+        )
         return remedy, _start(documents, str(layers)), ()
     remedy = f"add a device with `meshd invite`, or run this on {name}"
     return remedy, shell("meshd", "run", str(documents.hive.model)), (name,)
@@ -76,7 +79,9 @@ def bring_back(code: str, text: str, gone: GoneReport) -> Finding:
 def _unproven(documents: Documents) -> Iterator[Finding]:
     for each in documents.hive.no_trial or ():
         command = shell("meshd", "status", *at(documents.node(each.name)))
-        yield Finding("unproven_model", "error", each.text, f"{each.remedy}. Its state:", command, (each.name,))
+        yield Finding(
+            "unproven_model", "error", each.text, f"{each.remedy}. To see the node's state:", command, (each.name,)
+        )
 
 
 def _missing(documents: Documents) -> Iterator[Finding]:
@@ -111,7 +116,7 @@ def _missing(documents: Documents) -> Iterator[Finding]:
             yield Finding("missing_layers", "error", text, *_resume(drained))
         elif listed_state == ModelState.LOADING:  # The room has enough memory for the model.
             text = f"layers {gap} are not loaded yet: no request can be answered yet"
-            remedy = "wait until the devices have assigned and loaded them"
+            remedy = "wait until the devices have assigned and loaded these layers"
             yield Finding("missing_layers", "warning", text, remedy, shell("meshd", "wait", "--ready"))
         else:
             yield Finding("missing_layers", "error", text, *_add_replica(documents, gap))
@@ -120,8 +125,10 @@ def _missing(documents: Documents) -> Iterator[Finding]:
 def _from_disk(hive: HiveDocument) -> Finding:
     text = f"layers {format_ranges(hive.missing)} run from a disk: responses are slow"
     if not hive.absent:
-        return Finding("missing_layers", "warning", text, "wait until they are loaded", shell("meshd", "hive"))
-    remedy = "bring back the device that held them, or add one" if hive.gone else "add a device"
+        return Finding(
+            "missing_layers", "warning", text, "wait until these layers are loaded into memory", shell("meshd", "hive")
+        )
+    remedy = "bring back the device that held these layers, or add a device" if hive.gone else "add a device"
     return Finding("missing_layers", "warning", text, remedy, shell("meshd", "invite"))
 
 
@@ -159,7 +166,7 @@ def _no_spare(documents: Documents) -> Iterator[Finding]:
     if remarks := documents.hive.no_spare:
         text = ". ".join(documents.hive.describe_no_spare())
         names = tuple(each.name for each in remarks)
-        yield Finding("no_spare", "warning", text, "fix that, or add a device", shell("meshd", "invite"), names)
+        yield Finding("no_spare", "warning", text, "fix that problem, or add a device", shell("meshd", "invite"), names)
 
 
 def _not_admitted(documents: Documents) -> Iterator[Finding]:
@@ -170,7 +177,8 @@ def _not_admitted(documents: Documents) -> Iterator[Finding]:
         model = stored_name(peer.model or documents.hive.model or "")
         text = f"{each.name} computed wrong results for its layers and gets no traffic: {each.reason}"
         remedy = (
-            "its weights, its RAM or its inference engine is faulty: drain it, download the model again, and restart it"
+            "that device's model files, RAM or inference engine are faulty: stop its requests "
+            "with `meshd drain`, download the model again, and restart the node"
         )
         command = (
             f"{shell('meshd', 'drain', *at(peer))} && {shell('meshd', 'rm', model)} && {shell('meshd', 'pull', model)}"

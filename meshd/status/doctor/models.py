@@ -38,7 +38,10 @@ def short_context(model: OwnModel) -> Finding | None:
     if not model.context_with_q8:
         return None
     text = f"the room holds only {model.context_length} tokens of context for {model.model}"
-    remedy = f"an 8-bit KV cache would hold about {model.context_with_q8}, and changes the output slightly"
+    remedy = (
+        "storing the context (KV cache) in 8 bits would raise the context length to about "
+        f"{model.context_with_q8} tokens, but changes the output slightly"
+    )
     return Finding("short_context", "warning", text, remedy, shell("meshd", "run", model.model, "--kv-type", Q8))
 
 
@@ -57,12 +60,17 @@ def _failed(documents: Documents) -> Iterator[Finding]:
             name = documents.status.name
             text = f"{name} cannot serve {model.model}: {model.reason}"
             command = shell("meshd", "stop", model.model)
-            yield Finding("failed_model", "error", text, "fix the cause, or unload it on that device", command, (name,))
+            yield Finding(
+                "failed_model", "error", text, "fix the cause, or unload the model on that device", command, (name,)
+            )
 
 
 def _damaged(documents: Documents) -> Iterator[Finding]:
     name = documents.status.name
-    remedy = "the disk may be wearing out: keep the models on another one (--models-dir). To check all of them there:"
+    remedy = (
+        "the disk may be wearing out: keep the models on another disk "
+        "(--models-dir). To check all models on that device:"
+    )
     for damage in documents.status.damage:
         severity = "error" if damage.code == ReasonCode.UNREPAIRED else "warning"
         yield Finding("damaged_model", severity, f"{name}: {damage.text}", remedy, shell("meshd", "verify"), (name,))
@@ -76,14 +84,19 @@ def _thrashing(documents: Documents) -> Iterator[Finding]:
     if evictions >= MIN_THRASHING_EVICTIONS:
         name = documents.status.name
         text = (
-            f"{name} unloaded a model {evictions} times in {WINDOW_S / 60:g} minutes to "
-            "free memory: requests wait for loads"
+            f"{name} unloaded a model {evictions} times in {WINDOW_S / 60:g} "
+            "minutes to free memory: requests wait while models reload"
         )
         capacities = ",".join(str(peer.capacity_mb) for peer in documents.present)
         names = (model.model for model in documents.status.models)
         command = shell("meshd", "plan", *names, "--nodes", capacities, "--kv-reserve", "0.2")
         yield Finding(
-            "model_thrashing", "warning", text, "add a device, or serve fewer models. What fits:", command, (name,)
+            "model_thrashing",
+            "warning",
+            text,
+            "add a device, or serve fewer models. To see which models fit:",
+            command,
+            (name,),
         )
 
 
@@ -91,5 +104,8 @@ def _name_conflicts(documents: Documents) -> Iterator[Finding]:
     for name, count in Counter(hive.model for hive in (documents.hive, *documents.others)).items():
         if count > 1:
             text = f"{count} different models are served as {name}: the response depends on which node gets the request"
-            remedy = "if this lasts, restart the nodes of one of them without --model. Their digests:"
+            remedy = (
+                "if this continues, choose one of these models and restart its nodes "
+                "without --model. To see which node has which model:"
+            )
             yield Finding("model_namesakes", "warning", text, remedy, shell("meshd", "peers", "--json"))

@@ -42,20 +42,33 @@ def _clones(documents: Documents) -> Iterator[Finding]:
         name = str(event.get("name", "this node"))
         where = " and ".join(map(str, event.get("addresses") or ())) or "two addresses"
         if renewed := event.get("renewed"):
-            text = f"two devices had the identity of {name}, at {where}: a cloned disk; the second one is {renewed} now"
-            remedy = "on the clone: reset the machine id too, or DHCP may lease both devices one address"
+            text = (
+                f"two devices had the identity of {name}, at {where}: one has a "
+                f"cloned disk; the second device is {renewed} now"
+            )
+            remedy = (
+                "on the device with the cloned disk, reset the machine id too, or the "
+                "router (DHCP) may give both devices the same IP address"
+            )
             command = shell("sudo", "sh", "-c", "rm /etc/machine-id && systemd-machine-id-setup && reboot")
             yield Finding("cloned_identity", "warning", text, remedy, command, (name, str(renewed)))
         else:
-            text = f"two devices run with the identity of {name}, at {where}: a cloned disk; the room uses one of them"
-            remedy = "on the clone: stop meshd, give it a new identity, start it again"
+            text = (
+                f"two devices run with the identity of {name}, at {where}: one has a "
+                "cloned disk, and the room uses only one of the two"
+            )
+            remedy = "on the device with the cloned disk: stop meshd, create a new node identity, and start meshd again"
             yield Finding("cloned_identity", "error", text, remedy, shell("meshd", "identity", "new"), (name,))
 
 
 def _unreached(peer: PeerEntry) -> Iterator[Finding]:
-    text = f"{peer.name} is in the room, but is reached from here neither directly nor through another member"
+    text = (
+        f"{peer.name} is in the room, but this device cannot connect to it, either directly or through another device"
+    )
     remedy = (
-        "run `meshd remote on` on one device in its network. If that is done, upgrade both: older versions cannot relay"
+        f"run `meshd remote on` on a device in the same network as {peer.name}, so that it "
+        "forwards traffic. If remote access is already on, run `meshd upgrade` on that "
+        f"device and on {peer.name}: older versions cannot forward traffic"
     )
     yield Finding("unreached", "error", text, remedy, shell("meshd", "remote", "on"), (peer.name,))
 
@@ -72,9 +85,13 @@ def _black_holes(documents: Documents) -> Iterator[Finding]:
     for sender in documents.present:
         for receiver in sender.black_holes or ():
             link = f"the link from {sender.name} to {receiver}"
-            text = f"{link} carries heartbeats but drops large packets, probably an MTU black hole: requests stall"
+            text = (
+                f"{link} carries small packets but drops large packets, probably "
+                "because of a wrong packet size limit (MTU): requests stall"
+            )
             remedy = (
-                "enable MSS clamping in the router or VPN between them, or lower the MTU on either device; on Linux"
+                "enable MSS clamping in the router or VPN between the two "
+                "devices, or lower the MTU on either device; on Linux"
             )
             command = shell("sudo", "ip", "link", "set", "INTERFACE", "mtu", "1280")
             yield Finding("mtu_black_hole", "error", text, remedy, command, (sender.name, receiver))
@@ -82,7 +99,7 @@ def _black_holes(documents: Documents) -> Iterator[Finding]:
 
 def _beacons(documents: Documents) -> Iterator[Finding]:
     if names := tuple(peer.name for peer in documents.peers if peer.beacon_only):
-        text = f"detected by beacon, but unreachable on this network: {', '.join(names)}"
+        text = f"these devices were detected nearby, but are unreachable on this network: {', '.join(names)}"
         remedy = "check the access point and cables; the room reconnects automatically"
         yield Finding("beacon_only", "error", text, remedy, shell("meshd", "peers", "--watch"), names)
     if is_unavailable(documents.status.beacon):
@@ -99,28 +116,44 @@ def _no_mdns(documents: Documents) -> Iterator[Finding]:
         return
     join = ("meshd", "start", "--join", f"HOST:{_port(documents.me)}")
     if is_unavailable(state):
-        remedy = "start this node with the address of another node, so that it needs no mDNS"
-        yield Finding("no_mdns", "warning", f"mDNS does not work here: {state}", remedy, shell(*join))
+        remedy = (
+            "start this node with the address of another node, so that it does not depend on automatic discovery (mDNS)"
+        )
+        yield Finding(
+            "no_mdns",
+            "warning",
+            f"automatic discovery of devices (mDNS) does not work here: {state}",
+            remedy,
+            shell(*join),
+        )
     elif documents.peers:  # Discovery has worked before, so the network configuration is not at fault.
         names = tuple(peer.name for peer in documents.peers)
         text = f"this node is alone: all others have failed or left ({', '.join(names)})"
-        remedy = "switch them on. If they are running, check this device's own connection"
+        remedy = "switch the other devices on. If they are running, check this device's own connection"
         if any(peer.is_beyond_lan or _subnet(peer) != _subnet(documents.me) for peer in documents.peers):
-            remedy += ". To reach them from another network, run `meshd remote on` on one of them"
+            remedy += ". To reach those devices from another network, run `meshd remote on` on one of them"
         yield Finding("peers_gone", "warning", text, remedy, shell("meshd", "peers"), names)
     elif _is_loopback(documents.me):
-        text = "this node listens on loopback only, so no other device can find it"
+        text = "this node listens on localhost (loopback) only, so no other device can find it"
         if documents.status.mesh_ids:
-            remedy = "connect it to a network, and start it without a loopback address in --http and --mesh"
+            remedy = (
+                "connect this device to a network, and start its node without a localhost address in --http and --mesh"
+            )
             http = f"0.0.0.0:{_http_port(documents.me)}"
             mesh = f"0.0.0.0:{_port(documents.me)}"
             command = shell("meshd", "start", "--http", http, "--mesh", mesh)
         else:
-            remedy = "it has no mesh key: invite a device, which makes one, or join a room with meshd join LINK"
+            remedy = (
+                "this node has no mesh key (a room's shared secret): run `meshd invite`, "
+                "which creates one, or join a room with `meshd join LINK`"
+            )
             command = shell("meshd", "invite")
         yield Finding("loopback_only", "warning", text, remedy, command)
     else:
-        text = f"this node finds no peers (mDNS: {state}); many access points silently drop multicast"
+        text = (
+            f"this node finds no other nodes (mDNS: {state}); many access points "
+            "block the multicast packets that discovery needs"
+        )
         remedy = "start this node with the address of another node"
         yield Finding("no_mdns", "warning", text, remedy, shell(*join))
 
@@ -131,8 +164,8 @@ def _advertised(documents: Documents) -> Iterator[Finding]:
     wrong = [peer for peer in documents.everybody if _is_loopback(peer) and peer.is_alive]
     for peer in wrong if off_host else ():
         name = peer.name
-        text = f"{name} advertises {peer.mesh}, which other devices cannot reach"
-        remedy = "start it with the address that its peers can reach"
+        text = f"{name} announces the address {peer.mesh}, which other devices cannot reach"
+        remedy = "start that node with an address that the other devices can reach"
         command = shell("meshd", "start", "--advertise", f"ADDRESS:{_port(peer)}")
         yield Finding("unreachable_address", "error", text, remedy, command, (name,))
 
@@ -148,7 +181,7 @@ def _reach(probe: Probe, peer: PeerEntry | None) -> Iterator[Finding]:
         return
     if peer.state == NodeStatus.SUSPECT and "ok" not in (probe.http, probe.mesh):
         text = f"{probe.name} does not respond to its peers or to this device: it has failed or lost its network"
-        remedy = "check that device; within seconds the room marks it as alive or dead"
+        remedy = "check that the device is switched on and connected; the room updates its state within seconds"
         command = shell("meshd", "wait", *at(peer))
         yield Finding("silent_node", "error", text, remedy, command, (probe.name,))
         return
@@ -156,15 +189,15 @@ def _reach(probe: Probe, peer: PeerEntry | None) -> Iterator[Finding]:
     for what, outcome in (("mesh", probe.mesh), ("HTTP", probe.http)):
         port = ports[what]
         if outcome == "timeout":
-            text = f"{probe.name}: gossip reaches it, but its {what} port {port} drops connections: probably a firewall"
+            text = f"{probe.name} is online, but its {what} port {port} drops connections: probably a firewall"
             remedy = "open the port on that device"
             yield Finding(
                 "firewall", "error", text, remedy, shell("sudo", "ufw", "allow", f"{port}/tcp"), (probe.name,)
             )
         elif outcome not in ("", "ok"):
             where = (peer.mesh if what == "mesh" else peer.http) or "its address"
-            text = f"{probe.name} advertises {where}, which is unreachable from here ({outcome})"
-            remedy = "start it with the address that its peers can reach"
+            text = f"{probe.name} announces the address {where}, which is unreachable from here ({outcome})"
+            remedy = "start that node with an address that the other devices can reach"
             command = shell("meshd", "start", "--advertise", f"ADDRESS:{_port(peer)}")
             yield Finding("unreachable_address", "error", text, remedy, command, (probe.name,))
 

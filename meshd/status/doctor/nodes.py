@@ -17,7 +17,7 @@ SLOW_RTT_MS: Final = 150.0
 LOW_FREE_MB: Final = 256  # This matches the headroom that the planner leaves for the rest of the device.
 MIN_MEASURED_TO_ADVERTISED_SPEED: Final = 1 / 3
 UPGRADE: Final = "git pull && pip install '.[engine]'"
-UPGRADED_IN: Final = "in the checkout that it was installed from (a fleet: deploy/mass-equip upgrade)"
+UPGRADED_IN: Final = "in the git checkout that meshd was installed from (for many devices: deploy/mass-equip upgrade)"
 HOT_C: Final = 90.0
 THROTTLED_SPEED_RATIO: Final = 0.8
 
@@ -60,7 +60,7 @@ def _failed(documents: Documents) -> Iterator[Finding]:
         return
     name = documents.status.name or "this node"
     text = f"{name} has failed and serves no layers: {documents.status.reason or 'its log says why'}"
-    remedy = "fix the cause and restart it; it also retries by itself, which you can watch with"
+    remedy = "fix the cause and restart the node; it also retries by itself, which you can watch with"
     command = shell("meshd", "status", *at(documents.me), "--watch")
     yield Finding("failed_node", "error", text, remedy, command, (name,))
 
@@ -68,12 +68,21 @@ def _failed(documents: Documents) -> Iterator[Finding]:
 def _jammed(peer: PeerEntry) -> Iterator[Finding]:
     name = peer.name
     if peer.status.yielding:
-        text = f"{name} is yielding to other programs: it computes only layers that no other node has, and slowly"
-        remedy = "it resumes automatically, and --no-yield turns yielding off. To see what the programs need:"
+        text = (
+            f"{name} is yielding to other programs that need the device: it "
+            "computes only layers that no other node has, and slowly"
+        )
+        remedy = (
+            "the node returns to full speed automatically, and `meshd start --no-yield` "
+            "prevents the slowdown. To see what the other programs need:"
+        )
         yield Finding("yielding_node", "warning", text, remedy, shell("meshd", "status", *at(peer)), (name,))
     elif peer.status.jammed:
         text = f"{name} is overloaded: its load, queue or memory is at the limit, and new requests avoid it"
-        remedy = "close other programs there, and it accepts requests again automatically. Its load and memory:"
+        remedy = (
+            "close other programs on that device, and its node accepts requests "
+            "again automatically. To see its load and memory:"
+        )
         yield Finding("jammed_node", "error", text, remedy, shell("meshd", "status", *at(peer)), (name,))
 
 
@@ -86,8 +95,8 @@ def _low_memory(peer: PeerEntry) -> Iterator[Finding]:
         return
     name, capacity = peer.name, int(peer.capacity_mb)
     less = max(0, capacity - (LOW_FREE_MB - free) - LOW_FREE_MB)
-    text = f"{name} has {free} MB of {total} MB free: its system may kill the worker at any time"
-    remedy = "close other programs there, or start it with a smaller capacity"
+    text = f"{name} has {free} MB of {total} MB free: its system may kill the process that runs the model at any time"
+    remedy = "close other programs on that device, or start its node with a smaller --capacity-mb"
     yield Finding("low_memory", "error", text, remedy, shell("meshd", "start", "--capacity-mb", str(less)), (name,))
 
 
@@ -95,7 +104,7 @@ def _incompatible(peer: PeerEntry) -> Iterator[Finding]:
     if peer.incompatible:
         name = peer.name
         text = f"{name} is online but incompatible with this node: {peer.incompatible}"
-        remedy = f"bring both to the same version, {UPGRADED_IN}"
+        remedy = f"upgrade both nodes to the same version, {UPGRADED_IN}"
         yield Finding("incompatible", "error", text, remedy, UPGRADE, (name,))
 
 
@@ -103,8 +112,14 @@ def _overclaims(peer: PeerEntry) -> Iterator[Finding]:
     ratio = peer.claim_ratio
     if ratio is not None and ratio < MIN_MEASURED_TO_ADVERTISED_SPEED and peer.layers:
         name = peer.name
-        text = f"{name} delivers {ratio:.0%} of its advertised speed; routing uses the measured speed"
-        remedy = "it measures its speed at startup: close other programs on it, drain it, and restart it"
+        text = (
+            f"{name} delivers {ratio:.0%} of the speed that it measured at "
+            "startup; requests are assigned by its current speed"
+        )
+        remedy = (
+            "a node measures its speed at startup: close other programs on that device, "
+            "move its requests away with `meshd drain`, and restart the node"
+        )
         yield Finding("overclaim", "warning", text, remedy, shell("meshd", "drain", *at(peer)), (name,))
 
 
@@ -115,15 +130,18 @@ def _throttles(peer: PeerEntry) -> Iterator[Finding]:
     temperature, charge = health.temp_c, health.battery_pct
     signs = []
     if ratio is not None and ratio < THROTTLED_SPEED_RATIO:
-        signs.append(f"runs at {ratio:.0%} of its advertised speed")
+        signs.append(f"runs at {ratio:.0%} of the speed measured at startup")
     if temperature is not None and temperature >= HOT_C:
         signs.append(f"is at {temperature:.0f} C")
     if charge is not None and charge <= 20:
         signs.append(f"has {charge} % left")
     if signs:
         name = peer.name
-        text = f"{name} is on battery and {' and '.join(signs)}: it throttles, which slows every route through it"
-        remedy = "plug it in; or drain it while it is on battery"
+        text = (
+            f"{name} is on battery and {' and '.join(signs)}: it throttles, "
+            "which slows every request that uses this device"
+        )
+        remedy = "plug the device in, or stop sending it requests while it is on battery"
         yield Finding("throttling_on_battery", "warning", text, remedy, shell("meshd", "drain", *at(peer)), (name,))
 
 
@@ -138,7 +156,7 @@ def _versions(documents: Documents) -> Iterator[Finding]:
     newest = max(counts, key=_version_key)
     behind = tuple(peer.name for peer in present if peer.version != newest)
     text = f"versions differ: {', '.join(f'{count} x {version}' for version, count in sorted(counts.items()))}"
-    remedy = f"bring {', '.join(behind)} to {newest}, one at a time while the room keeps serving, {UPGRADED_IN}"
+    remedy = f"upgrade {', '.join(behind)} to {newest}, one at a time while the room keeps serving, {UPGRADED_IN}"
     yield Finding("version_mix", "warning", text, remedy, UPGRADE, behind)
 
 
@@ -160,12 +178,15 @@ def _slow_hops(documents: Documents) -> Iterator[Finding]:
                 f"{peer.name} takes {own:.2f} ms per layer, the others {usual:.2f}: its "
                 f"{len(peer.layers)} layers are the bottleneck"
             )
-            remedy = "let it hold fewer layers (on that device), or let meshd decide (--layers auto)"
+            remedy = "restart that device's node with fewer layers, or let meshd decide (--layers auto)"
             command = shell("meshd", "start", "--layers", f"{start}..{start + fewer}")
             yield Finding("slow_hop", "warning", text, remedy, command, (peer.name,))
     for peer in documents.serving:
         if (peer.rtt_ms or 0) > SLOW_RTT_MS:
-            text = f"{peer.name} is {peer.rtt_ms:.0f} ms away; every token through it waits that long"
+            text = (
+                f"{peer.name} has a network latency of {peer.rtt_ms:.0f} ms, "
+                "which delays every token that it helps to generate"
+            )
             remedy = "use a cable or a nearer access point; to check the latency"
             host = (peer.mesh or "").rpartition(":")[0].strip("[]")
             yield Finding("slow_hop", "warning", text, remedy, shell("ping", "-c", "20", host), (peer.name,))
@@ -181,9 +202,9 @@ def _lone_dtype(documents: Documents) -> Iterator[Finding]:
         dtype = str(peer.dtype)
         if counts[dtype] == 1 and most > 1:
             text = (
-                f"{peer.name} computes in {dtype}, the others in {usual}: when a request fails over "
-                "to or from it, the output may differ slightly"
+                f"{peer.name} computes in {dtype}, the others in {usual}: when a request moves to "
+                "or from this node after a failure, the output may differ slightly"
             )
-            remedy = "restart it with the same precision as the others"
+            remedy = "restart that node with the same precision as the other nodes"
             flag = {"bfloat16": "bf16", "float16": "fp16", "float32": "fp32"}.get(usual, usual)
             yield Finding("lone_dtype", "warning", text, remedy, shell("meshd", "start", "--dtype", flag), (peer.name,))

@@ -37,8 +37,9 @@ def _beyond_context(documents: Documents, model: OwnModel) -> Iterator[Finding]:
     counts = ", ".join(f"{count} {action}" for action, count in Counter(event["action"] for event in events).items())
     text = f"recent prompts did not fit the context of {context} tokens of {model.model}: {counts}"
     remedy = (
-        f"set the app's context to {context}, or begin a new chat. If the model's own context is longer,"
-        " add a device, or raise --context, --capacity-mb or --kv-reserve. To compare the two:"
+        f"set the app's context length to {context}, or begin a new chat. If the model "
+        "supports a longer context, add a device, or raise --context, --capacity-mb or "
+        "--kv-reserve. To compare the room's context length with the model's:"
     )
     command = shell("meshd", "show", model.model)
     yield Finding("context_exceeded", "warning", text, remedy, command, (documents.status.name,))
@@ -48,7 +49,8 @@ def _broken_prefix(documents: Documents, model: OwnModel) -> Iterator[Finding]:
     if events := _recent_events(documents, "broken_prefix", model):
         text = f"{model.model}: {events[-1]['text']}"
         remedy = (
-            "only an unchanged prefix is reused: move what changes, such as a clock in the system prompt, to the last"
-            " message. Start a coding agent with `meshd launch`. To see what the next prompt reuses:"
+            "only the unchanged start of a prompt is reused from the cache: move what changes, "
+            "such as a clock in the system prompt, to the last message. Start a coding agent "
+            "with `meshd launch`. To see what the next prompt reuses:"
         )
         yield Finding("broken_prefix", "warning", text, remedy, shell("meshd", "status"), (documents.status.name,))

@@ -29,4 +29,11 @@ def findings(documents: Documents) -> Iterator[Finding]:
                 continue
             text = f"{node.name} does not serve {model.name}: {node.reason}"
             command = shell("meshd", "status", *at(documents.node(node.name)))
-            yield Finding("left_out", "warning", text, "it joins once that is fixed. Its state:", command, (node.name,))
+            yield Finding(
+                "left_out",
+                "warning",
+                text,
+                "the node starts serving the model once that problem is fixed. To see its state:",
+                command,
+                (node.name,),
+            )

@@ -48,7 +48,7 @@ def test_other_names_and_piped_text_stay_text(capsys):
 
 def test_a_model_that_reads_only_text_gets_the_question_as_it_was_typed(capsys):
     assert with_images("How do I rename a.jpg?", lambda: False) == "How do I rename a.jpg?"
-    assert "only the name of a.jpg" in capsys.readouterr().err
+    assert "only the file name of a.jpg" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ def test_a_claim_beyond_any_device_counts_as_none(capacity_mb: float) -> None:
 def test_a_plan_without_a_node_says_that_it_is_one(capsys: pytest.CaptureFixture[str]) -> None:
     words = ["plan", "hash:30", "--nodes", "1600,1600,3100", "--without", "3"]
     assert run(words) == 0
-    assert capsys.readouterr().out.startswith("without node 3, before any rebalancing:\n")
+    assert capsys.readouterr().out.startswith("without node 3, before other nodes take over its layers:\n")
     assert run([*words, "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["without"] == 3
 
@@ -60,8 +60,8 @@ def test_a_short_context_comes_with_what_q8_would_give(monkeypatch, capsys) -> N
 
     f16, q8 = (json.loads(plan("--json", "--kv-type", word)) for word in ("f16", "Q8_0"))
     assert f16["context_with_q8"] == q8["context_length"] >= 1.85 * f16["context_length"]
-    assert f"would hold {q8['context_length']} tokens: `meshd run m --kv-type q8`" in plan()
-    assert "would hold" not in plan("--kv-type", "q8")
+    assert f"would raise the context length to {q8['context_length']} tokens: `meshd run m --kv-type q8`" in plan()
+    assert "would raise the context length to" not in plan("--kv-type", "q8")
 
 
 @pytest.mark.slow
@@ -108,7 +108,7 @@ def test_a_plan_of_several_models_says_which_load_on_demand(capsys: pytest.Captu
     assert run([*words, "hash:20", "--without", "1"]) == 1
     assert "too large for these nodes: hash:20" in capsys.readouterr().err
     assert run([*words, "--draft", "hash:right=70"]) == 2
-    assert "beside one model only" in capsys.readouterr().err
+    assert "for one model only" in capsys.readouterr().err
 
 
 def test_without_nodes_and_a_running_node_the_plan_is_for_this_device(
@@ -117,7 +117,7 @@ def test_without_nodes_and_a_running_node_the_plan_is_for_this_device(
     (tmp_path / "meshd.toml").write_text('name = "here"\ncapacity_mb = 1000', encoding="utf-8")
     assert run(["plan", "hash:10", "--state-dir", str(tmp_path)]) == 1
     said = capsys.readouterr()
-    assert "for it alone" in said.err
+    assert "for this device alone" in said.err
     assert said.out.splitlines()[1].split()[:3] == ["here", "1000", "0..8"]
     assert "one more device of 1000 MB would give all layers" in said.out
 
@@ -126,7 +126,7 @@ def test_without_nodes_and_a_running_node_the_plan_is_for_this_device(
 def test_a_plan_says_what_speed_one_more_device_would_bring(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["plan", "hash:10", "--nodes", "2000"]) == 0
     assert (
-        "a single response: up to 1.54 times as fast, with a draft model whose acceptance rate is 70 %"
+        "a single response: up to 1.54 times as fast, if a small draft model predicts 70 % of the tokens correctly"
         in capsys.readouterr().out
     )
     assert run(["plan", "hash:10", "--nodes", "2000,2000", "--speeds", "1,3", "--json"]) == 0

@@ -52,7 +52,7 @@ def test_a_pc_is_limited_by_the_experts_in_its_ram(planned):
 def test_described_devices_are_judged_by_this_one_and_the_plan_says_so(planned):
     speed = json.loads(planned("--nodes", "12000,12000", "--speeds", "2,2", "--json"))["speed"]
     assert (speed["tokens_per_s"], speed["assumed"]) == (round(1 / (READ_MB / 20_000 + 0.004)), ["1", "2"])
-    assert "limited by the hops" in planned("--nodes", "12000,12000", "--speeds", "100,100")
+    assert "limited by the network" in planned("--nodes", "12000,12000", "--speeds", "100,100")
 
 
 def test_a_node_that_was_not_timed_is_judged_by_its_layers_or_not_at_all(planned):
@@ -81,4 +81,4 @@ def test_each_replica_adds_to_the_speed_with_guesses(planned, monkeypatch):
     one, four = expected(1), expected(4)
     assert one["tokens_per_s"] == four["tokens_per_s"] < one["with_guesses"]["prose"] < one["with_guesses"]["code"]
     assert one["with_guesses"]["code"] < four["with_guesses"]["code"] < 4 * one["tokens_per_s"]
-    assert "with speculative decoding: about" in planned("--nodes", "40000")
+    assert "with speculative decoding (a small model predicts tokens): about" in planned("--nodes", "40000")

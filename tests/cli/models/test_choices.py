@@ -126,7 +126,10 @@ def test_the_model_of_an_older_node_is_found():
 
 @pytest.mark.parametrize(
     ("reason", "note"),
-    [("holds no layers yet", "this one joins them once it has loaded its layers"), ("no torch", "this one: no torch")],
+    [
+        ("holds no layers yet", "this one joins them once it has loaded its layers"),
+        ("no torch", "this node does not: no torch"),
+    ],
 )
 def test_a_node_that_awaits_its_layers_is_still_starting(reason, note, capsys):
     documents = {

@@ -47,7 +47,7 @@ def test_a_room_that_is_well_exits_0(capsys: pytest.CaptureFixture[str]) -> None
         assert run(["doctor", "--url", url, "--no-probe"]) == 0
     text = capsys.readouterr().out
     assert "nothing is wrong" in text
-    assert "every layer is still there" in text
+    assert "the other nodes still have every layer" in text
 
 
 def test_nobody_there_exits_1_with_one_line(capsys: pytest.CaptureFixture[str]) -> None:
@@ -131,7 +131,7 @@ def test_what_if_covers_every_model(capsys: pytest.CaptureFixture[str]) -> None:
         assert run(["doctor", "--url", url, "--no-probe"]) == 3
     text = capsys.readouterr().out
     assert "without n3: layers 0..32 of other would be unavailable" in text
-    assert "every layer is still there" not in text
+    assert "the other nodes still have every layer" not in text
 
 
 @pytest.mark.parametrize(

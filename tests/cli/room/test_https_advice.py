@@ -45,7 +45,7 @@ def test_key_use_names_absent_members_but_no_blocked_one(tmp_path, monkeypatch, 
 def test_key_use_without_a_running_node_goes_by_the_settings(tmp_path, capsys, tls):
     (tmp_path / "meshd.toml").write_text(f'tls = "{tls}"')
     said = key_use(tmp_path, capsys)
-    assert "absent members are unknown" in said
+    assert "cannot list the room's offline devices" in said
     assert ("phone" in said) is (tls == "auto")
 
 

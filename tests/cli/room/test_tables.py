@@ -186,11 +186,11 @@ def test_the_hive_tells_a_spare_from_missing_layers_and_from_one_on_its_way() ->
     alone = {"stages": [[12, 30, 1]], "single": [[12, 30, "a"]], "min_replicas": 0, "missing": [[0, 12]]}
     assert "missing 0..12" in shown(**alone)
     from_disk = shown(**alone, spare_replicas=[[0, 12, 1]])
-    assert "0..12 only as a spare" in from_disk
+    assert "0..12 only as a backup on disk" in from_disk
     assert "missing 0..12" not in from_disk
     assert "nothing changes" not in from_disk
     spares = [{"name": "b", "layers": [12, 30], "state": "fetching"}]
-    assert "spare of 12..30 on b: fetching" in shown(**alone, spares=spares)
+    assert "disk backup of layers 12..30 on b: fetching" in shown(**alone, spares=spares)
     pending = [{"name": "a", "reason": "answers from a disk, after a pause"}]
     assert "without a: answers from a disk, after a pause" in shown(
         stages=[[0, 30, 1]], single=[[0, 30, "a"]], spare_pending=pending

@@ -169,4 +169,4 @@ def test_a_laptop_with_an_empty_battery_is_left_alone_and_does_not_stop_the_upgr
     desk = read(PeerEntry, peer("n2", None) | {"name": "desk"})
     rollout.run(BuildWheel("1", BUILD, WHEEL), [laptop, desk], downgrade=False)
     said = capsys.readouterr().out
-    assert ("laptop: skipped, because it is drained and on battery" in said, "1 of 2" in said) == (True, True)
+    assert ("laptop: skipped, because the device is on battery" in said, "1 of 2" in said) == (True, True)

@@ -234,7 +234,9 @@ async def test_the_hive_tells_a_coming_spare_from_none_and_says_why(script):
     hive = await call(importer, "/mesh/hive")
     assert "spare_pending" not in hive
     assert [(each["name"], each["reason"][:20]) for each in hive["no_spare"]] == [("n2", "its disk is too full")]
-    assert "n2 keeps no spare: its disk is too full" in str((await call(importer, "/mesh/room"))["findings"])
+    assert "n2 keeps no backup layers on disk: its disk is too full" in str(
+        (await call(importer, "/mesh/room"))["findings"]
+    )
     assert str(other.home / "models") in str((await call(other, "/status"))["warnings"])
     script.disk_mb[other.name] = 12
     await script.until(lambda: other.spares)

@@ -259,7 +259,7 @@ def test_each_trouble_is_found_alone_with_its_cure(
 def test_the_newest_version_is_the_one_to_have() -> None:
     """1.10 comes after 1.9, and whoever lacks it is named."""
     remedy = only(findings(changed(1, version="1.10.0"))).remedy
-    assert "bring n1, n3, n4 to 1.10.0" in remedy
+    assert "upgrade n1, n3, n4 to 1.10.0" in remedy
 
 
 def test_what_is_fine_is_not_found() -> None:

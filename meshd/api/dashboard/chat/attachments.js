@@ -81,7 +81,7 @@ async function attachDocument(file) {
   show([...attached, pending]);
   const read = await readDocument(file, model(), used).catch((error) => ({
     name: file.name,
-    error: error instanceof Unreadable ? error.message : "The browser cannot open it.",
+    error: error instanceof Unreadable ? error.message : "The browser cannot open this file.",
     beginning: error instanceof TooLong && error.beginning,
   }));
   replace(pending, read);

@@ -273,7 +273,7 @@ function drawList() {
       trash.setAttribute("aria-label", `Delete: ${titleOf(each)}`);
     },
   );
-  say($("history-note"), found.length ? "" : search ? "No chat contains that." : "Your chats stay in this browser.");
+  say($("history-note"), found.length ? "" : search ? "No chat contains that text." : "Your chats stay in this browser.");
 }
 
 function makeEntry({ id }) {

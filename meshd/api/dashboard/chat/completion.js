@@ -36,7 +36,7 @@ async function withRetries(job) {
   for (;;) {
     try {
       const files = kept.slice(0, dropped).flatMap((each) => each.files.map(({ name }) => ` and ${name}`));
-      const omitted = dropped > 0 && `${count(dropped, "earlier question")}${files.join("")} left out to fit the context`;
+      const omitted = dropped > 0 && `${count(dropped, "earlier question")}${files.join("")} left out to fit the context window`;
       const cut = await stream(job, requestOf(job, kept.slice(dropped)));
       turn.note = [omitted, cut].filter(Boolean).join(" · ");
       return;
@@ -121,7 +121,7 @@ async function stream({ turn, signal, changed }, request) {
   if (tokens === undefined) throw new Error(BROKEN);
   turn.speed = [count(tokens, "token"), ...(timings?.tokens_per_s ? speedWords(timings) : [])].join(" · ");
   if (finish !== "length") return "";
-  return tokens === request.max_tokens ? `cut after ${count(tokens, "token")}` : "cut: the context is full";
+  return tokens === request.max_tokens ? `cut after ${count(tokens, "token")}` : "cut off: the context window is full";
 }
 
 function recovery({ from, to, reason, stall_ms, from_disk }) {

@@ -23,7 +23,7 @@ export class TooLong extends Unreadable {
 
 // `used` is the token count of the message's other documents.
 export async function readDocument(file, model, used) {
-  if (file.size > MAX_BYTES) throw new Unreadable("It is larger than 20 MB.");
+  if (file.size > MAX_BYTES) throw new Unreadable("The file is larger than 20 MB.");
   const bytes = new Uint8Array(await file.arrayBuffer());
   if (OFFICE.test(file.name)) throw new Unreadable("This format cannot be read. Save it as PDF or as plain text.");
   const context = (await tokenize(model, "Hello"))?.max_model_len;
@@ -39,7 +39,7 @@ export async function readDocument(file, model, used) {
   if (part.text === text && share === 1) return named(part, ...notes, size);
   const kept = `the first ${Math.max(1, Math.floor((100 * share * part.text.length) / text.length))} %`;
   const limit = context ? `this model, which reads ${count(context, "token")} in all` : "a chat";
-  throw new TooLong(`It is too long for ${limit}.`, part.text ? { ...named(part, kept, size), kept } : null);
+  throw new TooLong(`The file is too long for ${limit}.`, part.text ? { ...named(part, kept, size), kept } : null);
 }
 
 // Returns the longest prefix that has at most `room` tokens, to within 20%.
@@ -82,16 +82,16 @@ function decodeText(bytes) {
   const whole = new TextDecoder(encoding).decode(bytes);
   // Tolerate a few control bytes, such as zeros in a log after a power failure. Binary files have many.
   if (countOf(/\0+|[\x01-\x06\x10-\x17]/g, whole) > Math.max(1, whole.length / 100))
-    throw new Unreadable("It is neither text, a PDF nor an image.");
+    throw new Unreadable("The file is neither text, a PDF nor an image.");
   const text = whole.replaceAll("\0", "").replace(/\r\n?/g, "\n").trimEnd();
-  if (!text) throw new Unreadable("It is empty.");
+  if (!text) throw new Unreadable("The file is empty.");
   if (encoding !== "windows-1252") {
     const damaged = countOf(/\ufffd/g, text);
     return { text, notes: [damaged > 0 && count(damaged, "damaged character")] };
   }
   // Long runs of non-ASCII characters indicate a non-Western encoding, such as Cyrillic, Greek or Chinese.
   if (countOf(/[^\0-\x7f]{4}/g, text) > countOf(/[^\0-\x7f]/g, text) / 12)
-    throw new Unreadable("Its encoding is neither Unicode nor Western. Save it as UTF-8.");
+    throw new Unreadable("The file's encoding is neither Unicode nor Western. Save it as UTF-8.");
   return { text, notes: ["not Unicode, read as Windows-1252"] };
 }
 

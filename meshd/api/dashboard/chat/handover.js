@@ -40,7 +40,7 @@ export function arrive(fragment, view) {
     // An error would replace the text so far.
     if (view.status.kind !== "broken") answerAgain(parse(fragment.get("settings")) ?? settings());
   } else behind += others.length;
-  if (behind > 0) toast(`${count(behind, "chat")} stayed behind. Open the previous address when its device is back.`);
+  if (behind > 0) toast(`${count(behind, "chat")} stayed behind at the previous device's address. Open that address when the device is back.`);
 }
 
 // Checks the referrer, so that an outside link cannot send requests or import many chats. It cannot be forged, and the

@@ -59,7 +59,7 @@ export function decodeChat(value) {
 
 export const chatById = (id) => chats.get(id);
 export const titleOf = ({ turns: [first] }) =>
-  first.question.replace(/\s+/g, " ").slice(0, 80) || first.files[0]?.name || "A picture";
+  first.question.replace(/\s+/g, " ").slice(0, 80) || first.files[0]?.name || "An image";
 
 // Returns the chats that contain the text, newest first.
 export function findChats(text) {

@@ -25,7 +25,7 @@ export function startSettings() {
     $("settings").close();
   });
   $("forget").addEventListener("click", () => {
-    if (!confirm("Delete all chats, the settings and the key from this browser?")) return;
+    if (!confirm("Delete all chats, the settings and the saved API key from this browser?")) return;
     // Clear the storage last, or a running response would be saved again.
     addEventListener("pagehide", () => names().forEach(remove));
     location.reload();

@@ -9,17 +9,17 @@ import { button } from "../widgets.js";
 const TIMEOUT_MS = 30000;
 // Each action has a button label, a description and a confirmation message.
 const ACTIONS = {
-  drain: ["Drain", "It moves its running requests to other devices, and accepts no new ones until you resume it.", "hands its work over"],
+  drain: ["Drain", "The device moves its running requests to other devices, and accepts no new ones until you resume it.", "hands its work over"],
   resume: ["Resume", "", "accepts requests again"],
-  restart: ["Restart", "It moves its running requests to other devices, restarts meshd and loads its layers again.", "is restarting"],
+  restart: ["Restart", "The device moves its running requests to other devices, restarts meshd and loads its layers again.", "is restarting"],
   remove: [
     "Remove",
-    "It forgets the mesh key and stops. Only a new invite brings it back. If meshd starts at boot there, run 'meshd service uninstall' on it too.",
+    "The device forgets the mesh key and stops. Only a new invite brings it back. If meshd starts at boot there, run 'meshd service uninstall' on it too.",
     "is leaving the room",
   ],
 };
 const BLOCKING =
-  "It is offline, so the other devices will block it. It keeps the mesh key: if it was stolen, replace the key as well.";
+  "The device is offline, so the other devices will block it. It keeps the mesh key: if the device was stolen, replace that key too ('meshd key new').";
 let view = null;
 let admin = false;
 
@@ -122,9 +122,9 @@ function question(device, action) {
   const alone = losses.filter(({ slowdown }) => !slowdown).map(({ model }) => shownName(model));
   return [
     `${label} ${device.name}? ${effect}`,
-    alone.length > 0 && `No other device has its layers now, so ${alone.join(", ")} cannot answer until they are loaded again.`,
+    alone.length > 0 && `No other device has this device's layers now, so ${alone.join(", ")} cannot answer until they are loaded again.`,
     ...losses.map(({ model, slowdown }) => slowdown && `${shownName(model)} then answers from a disk, ${slower(slowdown)}.`),
-    action === "remove" && device.node_id === view.self && "It serves this page, so you must continue on another device.",
+    action === "remove" && device.node_id === view.self && "This device serves this page, so you must continue on another device.",
   ]
     .filter(Boolean)
     .join("\n\n");
@@ -138,7 +138,7 @@ async function order(node, action) {
   say(said, `Asking ${device.name} …`);
   try {
     const { blocked, unreached } = await (await post("/admin/device", { node, action }, AbortSignal.timeout(TIMEOUT_MS))).json();
-    const rest = ` ${count(unreached.length, "device")} offline or too old did not block it: ${unreached.join(", ")}.`;
+    const rest = ` ${count(unreached.length, "device")} did not block it (offline, or running an older meshd): ${unreached.join(", ")}.`;
     say(said, `${device.name} ${blocked ? "is blocked" : ACTIONS[action][2]}.${unreached.length ? rest : ""}`);
   } catch (error) {
     said.className = "failed";

@@ -49,7 +49,7 @@ function failure(error) {
   if (error.code !== "forbidden")
     return [line(error instanceof ApiError ? error.message : "The node does not answer. Try again.")];
   return [
-    line("Your key may not invite. Ask the room's owner, or use the room's own key."),
+    line("Your API key may not invite others. Ask the room's owner for an invite, or use the key from 'meshd key show --api'."),
     button("Use another key", () => askForKey({ required: false }).then(reset)),
   ];
 }
@@ -64,7 +64,7 @@ function invitation({ ask_only, line, link, qr, allows, notice, expires_s, trust
       ask_only ? "Scan this with a phone on the same network, or send the link." : "Open this link on the other device.",
     ),
     command(link),
-    ...(ask_only ? [] : [el("b", {}, "Or paste this line into its terminal."), command(line)]),
+    ...(ask_only ? [] : [el("b", {}, "Or paste this line into a terminal on that device."), command(line)]),
     el("p", { class: "muted" }, allows),
     el("p", { class: "muted" }, `Expires in ${duration(expires_s)}.`),
     notice && el("p", { class: "notice" }, prose(notice)),
@@ -85,7 +85,7 @@ function revocation({ revoked, unreached }) {
   return [
     el("p", {}, `${count(revoked, "invite")} revoked. Devices that have joined stay in the room.`),
     unreached.length > 0 &&
-      el("p", { class: "failed" }, `Not reached, so invites may still work there: ${unreached.join(", ")}.`),
+      el("p", { class: "failed" }, `These devices were not reached, so invites may still work there: ${unreached.join(", ")}.`),
   ];
 }
 

@@ -17,7 +17,7 @@ export async function isAdmin() {
 
 // `again` is called when another key may have been entered.
 export const onlyLooking = (again) => [
-  "Your key cannot make changes. ",
+  "Your API key cannot make changes. ",
   el("button", { class: "link", on: { click: () => askForKey({ required: false }).then(again) } }, "Use another key"),
 ];
 

@@ -131,4 +131,4 @@ export function speedWords({ tokens_per_s, accepted_tokens }) {
 }
 
 const recovery = ({ from, to, reason, layers, stall_ms, exact }) =>
-  `${from} lost (${reason}): ${to} took ${range(layers)} after ${ms(stall_ms)}${exact === false ? ", other arithmetic" : ""}`;
+  `${from} dropped out (${reason}): ${to} took over layers ${range(layers)} after ${ms(stall_ms)}${exact === false ? ", output may differ slightly" : ""}`;

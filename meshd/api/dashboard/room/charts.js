@@ -37,7 +37,7 @@ export function sample(room) {
     $("flight"),
     samples.map(([t, , value]) => [t, value]),
     now,
-    "requests in flight",
+    "requests in progress",
   );
 }
 

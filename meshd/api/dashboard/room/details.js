@@ -125,10 +125,10 @@ function nodeFacts(peer) {
         : null,
     ],
     ["KV", health.kv_total_mb ? `${mb(health.kv_used_mb)} of ${mb(health.kv_total_mb)}` : null],
-    ["KV replication", health.copies_behind ? `${health.copies_behind} tokens behind` : null],
+    ["Context backup", health.copies_behind ? `${health.copies_behind} tokens behind` : null],
     [
       "Load",
-      `${health.load1 ?? 0}, ${health.queue_depth ?? 0} queued, ${health.in_flight ?? 0} in flight${health.yielding ? ", yielding to other programs" : health.jammed ? ", overloaded" : ""}`,
+      `${health.load1 ?? 0}, ${health.queue_depth ?? 0} queued, ${health.in_flight ?? 0} in progress${health.yielding ? ", yielding to other programs" : health.jammed ? ", overloaded" : ""}`,
     ],
     [
       "Power",
@@ -146,10 +146,10 @@ function nodeFacts(peer) {
 const way = (peer) => (peer.reached_through ? `through ${peer.reached_through}` : peer.behind_nat && "behind NAT");
 
 function link(peer) {
-  if (peer.beacon_only) return "heard by beacon only";
+  if (peer.beacon_only) return "detected nearby, but not connected";
   if (peer.one_way) return "one-way";
   if (peer.state === "dead" || peer.state === "left")
-    return peer.last_heard_s === null ? "" : `heard ${Math.round(peer.last_heard_s)} s ago`;
+    return peer.last_heard_s === null ? "" : `last seen ${Math.round(peer.last_heard_s)} s ago`;
   return peer.rtt_ms === null ? "" : `round trip ${ms(peer.rtt_ms)}`;
 }
 
@@ -167,7 +167,7 @@ function routing(tables, model) {
   );
   if (!rows.length)
     $("routing-rows").replaceChildren(
-      el("tr", { "data-key": "none" }, el("td", { colspan: "7", class: "muted" }, "this node knows no route for the model")),
+      el("tr", { "data-key": "none" }, el("td", { colspan: "7", class: "muted" }, "no set of devices can run the whole model yet")),
     );
   const config = tables.config ?? {};
   const words = {

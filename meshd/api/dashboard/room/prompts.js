@@ -5,10 +5,10 @@ import { $, count, duration, el, patch, pick, say } from "../dom.js";
 const MOST_BARS = 3;
 const MISSES = {
   changed: "it differs from an earlier prompt",
-  evicted: "reuse ended, as the rest was no longer cached",
-  no_checkpoint: "reuse ended, as the model had no later checkpoint",
-  holder_gone: "reuse ended, as the device with the rest has left or reloaded",
-  other_route: "reuse ended, as the rest is cached on another route",
+  evicted: "cache reuse ended, as the rest of the prompt was no longer cached",
+  no_checkpoint: "cache reuse ended, as the model's state was not saved beyond that point",
+  holder_gone: "cache reuse ended, as the device that cached the rest has left or reloaded",
+  other_route: "cache reuse ended, as the rest of the prompt is cached on other devices",
 };
 const number = (value) => value.toLocaleString("en");
 let seen = new Set();
@@ -41,5 +41,5 @@ function bar({ tokens, read, cached, eta_s }) {
 export function reuseWords({ prompt_tokens, cached_tokens, cache_miss: miss }) {
   const reused = `${count(prompt_tokens, "token")}, ${cached_tokens ? number(cached_tokens) : "none"} reused`;
   if (!miss) return reused;
-  return `${reused}; at token ${number(miss.at)} ${pick(MISSES, miss.reason, `reuse ended (${miss.reason})`)}`;
+  return `${reused}; at token ${number(miss.at)} ${pick(MISSES, miss.reason, `cache reuse ended (${miss.reason})`)}`;
 }

@@ -10,7 +10,7 @@ export const STATES = {
   dead: "offline",
   left: "has left",
   draining: "drained",
-  refused: "not admitted",
+  refused: "failed verification",
   blocked: "removed",
   yielding: "yielding",
 };
@@ -144,8 +144,8 @@ function statusOf({ hive, status }, devices) {
   if (electing) return { kind: "loading", label: "Starting", text };
   if (node.state === "failed") return { kind: "broken", label: "Cannot answer", text: `${node.name}: ${node.reason}` };
   if (!hive.model)
-    return { kind: "empty", label: "No model yet", text: "Choose one here, or run `meshd run smollm2-135m` on any device." };
-  const advice = node.reason ? `${node.name}: ${node.reason}` : "Bring one back, or invite another.";
+    return { kind: "empty", label: "No model yet", text: "Choose a model here, or run `meshd run smollm2-135m` on any device." };
+  const advice = node.reason ? `${node.name}: ${node.reason}` : "Reconnect a device that had them, or invite another device.";
   const gaps = hive.missing.map(range).join(", ");
   return { kind: "broken", label: "Cannot answer", text: `No device serves layers ${gaps}. ${advice}` };
 }
@@ -161,7 +161,7 @@ function soleGateways({ open_ports = [] }, present) {
 // Returns the sentences that say what the failure of one device would do to the model.
 function redundancy(hive, present, gateways) {
   const devices = count(present.length, "device");
-  if (present.length === 1) return `${devices}. Invite another for larger models, or as a spare.`;
+  if (present.length === 1) return `${devices}. Invite another device to run larger models, or as a backup.`;
   if (!gateways.length) return `${devices}. ${afterFailure(hive, "any one")}`;
   const warning = `If the gateway ${gateways.join(" or ")} fails, remote devices may be disconnected.`;
   return `${devices}. ${warning} ${afterFailure(hive, "another device")}`;
@@ -172,8 +172,8 @@ function afterFailure(hive, subject) {
   const slowdowns = slowdownsOf(hive);
   const needed = [...slowdowns.keys()].filter((name) => slowdowns.get(name) === null);
   const isPending = (name) => hive.spare_pending?.some((each) => each.name === name);
-  if (needed.length && needed.every(isPending)) return `A spare copy of the layers on ${needed.join(", ")} is being prepared.`;
-  if (needed.length) return `There is no spare for ${needed.join(", ")}, so a failure there interrupts the model.`;
+  if (needed.length && needed.every(isPending)) return `A backup copy of the layers on ${needed.join(", ")} is being prepared.`;
+  if (needed.length) return `No other device has a backup of the layers on ${needed.join(", ")}, so a failure there interrupts the model.`;
   return `If ${subject} fails, the model will keep running, at worst from a disk and ${slower(Math.max(...slowdowns.values()))}.`;
 }
 

@@ -63,8 +63,8 @@ function handoverLink({ http, name }) {
   const withSecrets = () => el("a", { class: "button", href: `${http}/#${latestFragment}`, referrerpolicy: "origin" }, name);
   if (!currentKey() || !needsProof(http)) return withSecrets();
   const warning =
-    `${http} did not prove that it is ${name}. If you have changed networks, it may be a stranger's device: cancel. ` +
-    `If ${name} runs an older meshd, this is expected. Send your key and chats anyway?`;
+    `${http} did not prove that it is ${name}. If you have changed networks, it may be a stranger's device, so cancel. ` +
+    `If ${name} runs an older meshd, this is expected. Send your API key and chats anyway?`;
   const click = async (event) => {
     event.preventDefault();
     const isProven = await knowsKey(http, currentKey(), AbortSignal.timeout(PROOF_MS)).catch(() => false);

@@ -25,9 +25,9 @@ const WORDS = {
   recovered: [
     "alive",
     (event, who) =>
-      `layers ${event.layers?.[0]}..${event.layers?.[1]} continue on ${who(event.to)} after ${Math.round(event.stall_ms)} ms (${event.copied_tokens ?? 0} tokens from the replicated KV cache, ${event.replayed_tokens} tokens replayed)`,
+      `layers ${event.layers?.[0]}..${event.layers?.[1]} moved to ${who(event.to)} after a ${Math.round(event.stall_ms)} ms pause (${event.copied_tokens ?? 0} tokens of the conversation restored from a backup, ${event.replayed_tokens} recomputed)`,
   ],
-  conflict: ["error", () => "another device runs with this identity"],
+  conflict: ["error", () => "another device uses the same node ID, probably from a cloned disk"],
   quarantine: ["refused", (event) => event.text ?? "refused"],
   admit: ["alive", (event) => `checked ${event.text ?? ""}`],
   ready: [
@@ -39,11 +39,11 @@ const WORDS = {
   ],
   cancelled: ["left", (event) => `had a request cancelled ${event.text}`],
   context_exceeded: ["warning", (event) => event.text ?? ""],
-  broken_prefix: ["warning", (event) => `sees that ${event.text}`],
+  broken_prefix: ["warning", (event) => `reports that ${event.text}`],
   alone: ["suspect", (event) => event.text ?? ""],
   covered: ["alive", (event) => event.text ?? ""],
   gap_critical: ["error", (event) => event.text ?? ""],
-  drain: ["draining", (event) => (event.reason ? `hands over its work: ${event.reason}` : "accepts requests again")],
+  drain: ["draining", (event) => (event.reason ? `moves its requests to other devices: ${event.reason}` : "accepts requests again")],
   order: ["draining", (event) => `received a command ${event.text}`],
   leaving: ["left", () => "is stopping"],
   stage: ["loading", (event) => event.text ?? ""],
