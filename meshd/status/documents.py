@@ -66,7 +66,7 @@ class LoadReport(Struct, frozen=True, kw_only=True):
 
 
 class ModelEntry(Struct, frozen=True, kw_only=True):
-    """One model of a node, as the whole room sees it."""
+    """The status of one model on one node, limited to the fields that the node advertises to its peers."""
 
     model: str
     digest: str | None = None
@@ -83,7 +83,7 @@ class ModelEntry(Struct, frozen=True, kw_only=True):
 
 
 class SpareReport(Struct, frozen=True):
-    """A node's spare of some layers. ``state`` is ``fetching``, ``preparing`` or ``ready``."""
+    """A range of fallback layers on a node's disk (a spare). ``state`` is ``fetching``, ``preparing`` or ``ready``."""
 
     name: str
     layers: LayerRange
@@ -94,7 +94,7 @@ class SpareReport(Struct, frozen=True):
 
 
 class TrialObstacle(Struct, frozen=True):
-    """A node that lacks a model's qspec, why it cannot get one now, and what the user can do."""
+    """Explains why a node cannot obtain a model's reference outputs (qspec), and what the user can do about it."""
 
     name: str
     reason: str
@@ -214,9 +214,9 @@ class OpenPort(Struct, frozen=True):
 
 
 class StatusDocument(HealthReport, frozen=True, kw_only=True):
-    """A node's report on itself: ``GET /status``.
+    """The response of ``GET /status``, in which a node reports on itself.
 
-    ``model``, ``layers``, ``state`` and ``reason`` are those of the node's first model.
+    ``model``, ``layers``, ``state`` and ``reason`` describe the node's default model.
     """
 
     node_id: str = ""
@@ -237,7 +237,8 @@ class StatusDocument(HealthReport, frozen=True, kw_only=True):
     relayed: int = 0
     reading: list[ReadingRow] = []
     last_read: list[ReadPrompt] = []  # These are the most recent long prompts, oldest first.
-    agent_requests: dict[str, int] | UnsetType = UNSET  # This counts requests per launched agent. Older nodes omit it.
+    # This counts the requests of each coding agent started by `meshd launch`. Older nodes omit it.
+    agent_requests: dict[str, int] | UnsetType = UNSET
     ready_in_s: dict[str, int] | UnsetType = UNSET  # This maps each model to the estimated seconds until it is ready.
     mdns: str = "off"
     beacon: str = "off"
@@ -285,9 +286,10 @@ class GpuReport(Struct, frozen=True):
 
 
 class PeerEntry(Struct, frozen=True, kw_only=True):
-    """One node as the room sees it: a PEER object.
+    """One node's entry in the peer list, which the API documentation calls a PEER object.
 
-    ``state`` is a `NodeStatus`. The fields about one model are those of the model that was asked for.
+    ``state`` is a `NodeStatus`. Model-specific fields such as ``layers`` describe the model that the client asked
+    about.
     """
 
     node_id: NodeId
@@ -340,7 +342,10 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
 
     @property
     def direct_url(self) -> str:
-        """The URL for meshd's own client, which checks a certificate without DNS; "" if there is none."""
+        """The URL that meshd's own client uses for this node, or "" if there is none.
+
+        It may contain an IP address, because that client does not need a DNS name to verify the certificate.
+        """
         return self.http_direct or self.http or ""
 
     @property
@@ -354,7 +359,7 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
 
     @property
     def capability(self) -> Capability:
-        """The node's memory and GPUs, as the planner takes them."""
+        """The node's memory and GPUs, converted to the planner's input type."""
         gpus = tuple(GpuMemory(gpu.size_mb, max(gpu.mb_per_s, 1)) for gpu in self.gpus)
         return Capability(self.device, int(self.capacity_mb), gpus=gpus, ram_mb_per_s=self.ram_mb_per_s)
 
@@ -402,7 +407,7 @@ class PeersDocument(Struct, frozen=True):
 
     @property
     def models(self) -> dict[str, ModelEntry]:
-        """Each model that a present node offers, by name."""
+        """The models that the nodes currently in the room advertise, keyed by name."""
         found: dict[str, ModelEntry] = {}
         for peer in self.present:
             for model in peer.models:
@@ -437,13 +442,16 @@ class SoleHolder(Struct, frozen=True):
 
 
 def describe_slowdown(slowdown: float) -> str:
-    """Put a slowdown factor in words: ``answers from a disk, about 3 times slower``."""
+    """Describe a slowdown factor for users, for example ``answers from a disk, about 3 times slower``."""
     times = round(slowdown)
     return f"answers from a disk, about {times} times slower" if times > 1 else "answers from a disk, a little slower"
 
 
 class HiveDocument(Struct, frozen=True, kw_only=True):
-    """``GET /mesh/hive``: the room's coverage of one model. ``status`` and ``summary`` say it in words."""
+    """The response of ``GET /mesh/hive``, which shows which layers of one model the room holds.
+
+    ``status`` and ``summary`` are human-readable descriptions.
+    """
 
     model: str | None
     digest: str | None
@@ -472,15 +480,17 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
     summary: str = ""
     from_disk: bool | UnsetType = UNSET  # This exposes `runs_from_disk` to the dashboard, and is omitted if false.
     loaded: float | UnsetType = UNSET  # This exposes `loaded_share` to the dashboard while layers are loading.
-    # This is the completed fraction of a trial run, while a node records the model's qspec.
+    # While a node is recording the model's reference outputs (a trial run), this is the completed fraction.
     trial: float | UnsetType = UNSET
     no_trial: list[TrialObstacle] | UnsetType = UNSET
     gone: GoneReport | UnsetType = UNSET
     spares: list[SpareReport] | UnsetType = UNSET
     spare_pending: list[NodeRemark] | UnsetType = (
-        UNSET  # These nodes' layers have no spare yet. Each remark gives the effect of that node failing now.
+        # These nodes' layers have no on-disk fallback (spare) yet. Each remark gives the effect of that node failing
+        # now.
+        UNSET
     )
-    # These nodes keep no spare although one is needed. Each remark gives the reason.
+    # These nodes keep no fallback layers on disk although some are needed. Each remark gives the reason.
     no_spare: list[NodeRemark] | UnsetType = UNSET
 
     @property
@@ -494,17 +504,17 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
 
     @property
     def runs_from_disk(self) -> bool:
-        """Whether layers are missing, and spares have them all."""
+        """Whether some layers are in no node's memory, but all of those can run from disk."""
         return bool(self.missing) and self.has_spares(self.missing)
 
     def has_spares(self, ranges: Sequence[LayerRange]) -> bool:
-        """Whether each of these layers is on some node's disk as a spare."""
+        """Return whether every one of these layers can run from some node's disk as a fallback (spare)."""
         spared = [LayerRange(start, end) for start, end, spares in self.spare_replicas if spares]
         return not coverage.absent(ranges, spared)
 
     @property
     def can_answer(self) -> bool:
-        """Whether the model can serve requests: all its layers are in memory or in spares, or it loads on demand."""
+        """Whether the model can serve requests, because all layers can run from memory or disk, or it loads on demand."""
         return self.is_whole or self.runs_from_disk or self.idle
 
     @property
@@ -543,7 +553,10 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
         return [f"{each.name} keeps no backup layers on disk: {each.reason}" for each in self.no_spare or ()]
 
     def summarised(self) -> str:
-        """Return ``status``, but without calling idle or loading layers broken, or unverified ones healthy."""
+        """Return a one-line summary of the model's availability.
+
+        Unlike ``status``, it does not describe idle or loading layers as broken, or unverified layers as healthy.
+        """
         if self.runs_from_disk:
             coming = "".join(f"; layers {arrival.layers} {arrival.words()}" for arrival in self.arriving)
             return f"slow: layers {coverage.format_ranges(self.missing)} run from a disk{coming}"
@@ -603,9 +616,9 @@ class Finding(Struct, frozen=True):
 
 
 class RoomDocument(Struct, frozen=True, kw_only=True):
-    """``GET /mesh/room``: all of a node's reports, taken at one moment.
+    """The response of ``GET /mesh/room``, which is a snapshot of all of a node's status reports.
 
-    ``t`` is that moment, on the clock of the ``events``.
+    ``t`` is the time of the snapshot, on the same clock as the timestamps in ``events``.
     """
 
     t: float = 0.0
@@ -633,7 +646,7 @@ class RemoteStatus(Struct, frozen=True):
     by: str | None = None
     forward_to: str | None = None
     problem: str | None = None
-    # Only the response to turning access off has these two lists of member names.
+    # These two lists of member names appear only in the response to a request that turns remote access off.
     disconnected: list[str] | UnsetType = UNSET
     # These members reach the room over the internet without using this node's port.
     exposed: list[str] | UnsetType = UNSET

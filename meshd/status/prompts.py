@@ -50,5 +50,5 @@ def describe_finished_prefill(row: ReadPrompt) -> str:
 
 
 def format_duration(seconds: float) -> str:
-    """Return a duration, rounded to the largest unit of which it has at least two."""
+    """Format a duration in days, hours, minutes or seconds, using the largest unit that gives a value of at least 2."""
     return next((f"{seconds / size:.0f} {unit}" for unit, size in _UNITS if seconds >= 2 * size), f"{seconds:.0f} s")

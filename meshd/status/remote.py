@@ -1,4 +1,4 @@
-"""The room's open ports, as ``/status`` lists them and the command line prints them."""
+"""Describes the ports that members have opened to the internet, for ``/status`` and the CLI."""
 
 from __future__ import annotations
 

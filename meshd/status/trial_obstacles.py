@@ -1,4 +1,4 @@
-"""The texts that explain why a node lacks a model's qspec and cannot record it now (`NoTrial`). Pure."""
+"""Messages that explain why a node cannot record a model's missing reference outputs (see `NoTrial`)."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Final
 from meshd.status.documents import TrialObstacle
 from meshd.vocabulary import NoTrial
 
+# This reason and remedy are used for any code that is not in the table below.
 _UNKNOWN: Final = (
     "its trial run was stopped by an error",
     "fix the cause that `meshd status` shows on that device; the node retries by itself",

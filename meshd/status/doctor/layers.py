@@ -35,7 +35,7 @@ def _start(documents: Documents, layers: str) -> str:
 def _unused_node(documents: Documents, layers: LayerRange) -> str | None:
     """Return the node with the most free memory among those that do not serve the model and could hold these layers.
 
-    Only the sizes of the asked node's models are known. Others count as 0.
+    Sizes are known only for the queried node's models, so other models are assumed to use no memory.
     """
     sizes = {model.digest: model for model in documents.status.models if model.weight_mb}
 
@@ -133,7 +133,7 @@ def _from_disk(hive: HiveDocument) -> Finding:
 
 
 def _drained(documents: Documents, ranges: Sequence[LayerRange]) -> list[PeerEntry]:
-    """Return the drained nodes that hold some of these layers and could resume instead of a new node."""
+    """Return the drained nodes that hold some of these layers. Resuming them would avoid having to add a node."""
     return [
         peer
         for peer in documents.serving

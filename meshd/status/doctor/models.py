@@ -16,6 +16,7 @@ from meshd.status.model import ModelState, ReasonCode
 from meshd.vocabulary import Q8
 
 MIN_THRASHING_EVICTIONS: Final = 3
+# Only evictions within this many seconds before the snapshot count towards thrashing.
 WINDOW_S: Final = 600.0
 
 

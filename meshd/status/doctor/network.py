@@ -12,7 +12,8 @@ from meshd.status.translator import is_unavailable
 from meshd.vocabulary import NodeStatus
 
 MAX_CLOCK_SKEW_S: Final = 60.0
-# Older conflict events are ignored, because an ongoing identity conflict is logged once a minute.
+# Events about duplicate node identities are ignored after this long, because an ongoing conflict is logged every
+# minute.
 CONFLICT_S: Final = 300.0
 HTTP_PORT: Final = "8090"
 MESH_PORT: Final = "8091"
@@ -176,7 +177,7 @@ def is_worth_probing(peer: PeerEntry) -> bool:
 
 
 def _reach(probe: Probe, peer: PeerEntry | None) -> Iterator[Finding]:
-    """Interpret a probe: a timeout means a firewall, a refused connection a wrong address."""
+    """Yield findings from a connection test. A timeout suggests a firewall, and a refusal suggests a wrong address."""
     if peer is None or peer.beacon_only or not is_worth_probing(peer):
         return
     if peer.state == NodeStatus.SUSPECT and "ok" not in (probe.http, probe.mesh):

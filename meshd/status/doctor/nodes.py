@@ -11,14 +11,20 @@ from meshd.status.doctor.evidence import Documents, at, shell
 from meshd.status.documents import Finding, PeerEntry
 from meshd.status.model import ModelState
 
-SLOW_RATIO: Final = 3.0  # A hop this many times slower than the median is a bottleneck for every route through it.
-# Each token crosses every link once. Occasional latency spikes on busy Wi-Fi stay below this threshold.
+# A node is reported as a bottleneck if it is this many times slower per layer than the median of the others.
+SLOW_RATIO: Final = 3.0
+# A peer is reported as slow above this round-trip time, because every token crosses its link. Occasional latency spikes
+# on busy Wi-Fi stay below it.
 SLOW_RTT_MS: Final = 150.0
-LOW_FREE_MB: Final = 256  # This matches the headroom that the planner leaves for the rest of the device.
+# A node may be reported as low on memory below this much free RAM, which matches the headroom that the planner leaves.
+LOW_FREE_MB: Final = 256
 MIN_MEASURED_TO_ADVERTISED_SPEED: Final = 1 / 3
+# Findings about outdated nodes suggest this command, and `UPGRADED_IN` says where to run it.
 UPGRADE: Final = "git pull && pip install '.[engine]'"
 UPGRADED_IN: Final = "in the git checkout that meshd was installed from (for many devices: deploy/mass-equip upgrade)"
+# A device on battery is reported as throttling at or above this temperature, in degrees Celsius.
 HOT_C: Final = 90.0
+# It is also reported if it runs below this fraction of its advertised speed.
 THROTTLED_SPEED_RATIO: Final = 0.8
 
 
@@ -37,7 +43,7 @@ def findings(documents: Documents) -> Iterator[Finding]:
 
 
 def other_warnings(documents: Documents, found: Sequence[Finding]) -> list[Finding]:
-    """Pass on the queried node's own warnings, such as an engine's fallbacks, unless a finding has them already."""
+    """Convert the queried node's own warnings to findings, except those that an existing finding already includes."""
     name = documents.status.name or "this node"
     command = shell("meshd", "status", *at(documents.me))
     return [
@@ -161,7 +167,7 @@ def _versions(documents: Documents) -> Iterator[Finding]:
 
 
 def _version_key(version: str) -> tuple[tuple[int, str], ...]:
-    """Return a sort key: 0.10 after 0.9, words after numbers."""
+    """Return a sort key for a version string, so that 0.10 sorts after 0.9 and non-numeric parts sort last."""
     return tuple((int(part), "") if part.isdigit() else (1 << 30, part) for part in version.split("."))
 
 

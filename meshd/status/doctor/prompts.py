@@ -9,6 +9,7 @@ from typing import Any, Final
 from meshd.status.doctor.evidence import Documents, shell
 from meshd.status.documents import Finding, OwnModel
 
+# Only events within this many seconds before the snapshot are considered.
 WINDOW_S: Final = 1800.0
 
 
