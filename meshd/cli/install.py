@@ -144,9 +144,9 @@ def _size_text(folder: Path) -> str:
 
 
 def _delete_downloads(state: Path) -> None:
-    """Delete the unfinished downloads, which no command would list once meshd is gone.
+    """Delete unfinished model downloads, which the user could no longer list once meshd is uninstalled.
 
-    A store that cannot be changed does not stop the removal.
+    If the model store cannot be modified, a warning is printed and the uninstall continues.
     """
     try:
         store = background.store(state)

@@ -24,7 +24,8 @@ from meshd.cli.chaos.verdict import ObservedRequest, Outage, Stall, lost_layers
 from meshd.errors import LocalError, MeshdError
 from meshd.vocabulary import LayerRange
 
-ADMISSION_LAG_S: Final = 2.0  # Once one entry node has admitted a recovered node, the others do so within this time.
+# Once one entry node has verified a recovered node, all other entry nodes are assumed to do so within this time.
+ADMISSION_LAG_S: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,10 +108,12 @@ def _layers(one: LayerRange) -> range:
 
 
 class Experiment:
-    """One chaos run.
+    """One chaos test, which injects scheduled faults into a room while clients send requests.
 
-    ``heard(kind, what)`` receives ("strike" | "release" | "skip", InjectedFault),
-    ("answer", ObservedRequest) or ("phase", str).
+    The callback ``heard(kind, what)`` receives each event:
+    - "strike", "release" or "skip" with an InjectedFault, when a fault is injected, reverted or skipped
+    - "answer" with an ObservedRequest, when a request finishes
+    - "phase" with the name of a new phase
     """
 
     def __init__(
@@ -241,7 +244,8 @@ class Experiment:
         def watch() -> None:
             while not (self._over.wait(0.2) or self._seen(set()) >= set(_layers(outage.layers))):
                 pass
-            # Each entry node admits the recovered nodes independently, so some do it later.
+            # Extend the outage a little, because each entry node verifies the recovered nodes independently and some
+            # take longer.
             self.report.outages[at] = replace(outage, until_s=self._now() + ADMISSION_LAG_S)
 
         self._watching.append(threading.Thread(target=watch))

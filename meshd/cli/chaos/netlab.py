@@ -62,7 +62,7 @@ def tool(*words: str, text: str = "") -> str:
 
 
 class NetLab:
-    """A network of ``hosts`` hosts, numbered from 0. A context manager."""
+    """A virtual network with ``hosts`` hosts, numbered from 0. Use it as a context manager to create and remove it."""
 
     def __init__(self, hosts: int, subnet: str = "10.77.0") -> None:
         self.hosts = hosts
@@ -127,7 +127,7 @@ class NetLab:
         tool("ip", "-n", namespace, "-batch", "-", text="".join(f"{line}\n" for line in lines))
 
     def down(self) -> None:
-        """Kill the lab's processes and remove it, along with labs left by dead processes."""
+        """Kill the processes in this virtual network and remove it, along with any networks left behind by earlier runs."""
         listed = [line.split()[0] for line in tool("ip", "netns", "list").splitlines() if line]
         labs = {name: found for name in listed if (found := re.match(r"lab(\d+)-", name))}
         mine = [name for name, lab in labs.items() if int(lab[1]) == os.getpid() or not Path("/proc", lab[1]).exists()]
@@ -204,7 +204,7 @@ class NetLab:
 def entered(namespace: str) -> Iterator[None]:
     """Move the calling thread into a network namespace. Sockets created in the context keep that namespace."""
     libc = ctypes.CDLL(None, use_errno=True)
-    with open("/proc/thread-self/ns/net", "rb") as here, open(f"/run/netns/{namespace}", "rb") as there:  # noqa: PTH123  # kept open for their descriptors
+    with open("/proc/thread-self/ns/net", "rb") as here, open(f"/run/netns/{namespace}", "rb") as there:  # noqa: PTH123 - Only the descriptors are used.
         if libc.setns(there.fileno(), _CLONE_NEWNET):
             raise LocalError(f"{namespace}: {os.strerror(ctypes.get_errno())}")
         try:

@@ -39,6 +39,7 @@ from meshd.inference.text.tool_formats import HERMES, THINK_TAGS
 from meshd.inference.text.tool_parser import MessageParser
 from meshd.models.catalog import listed
 
+# This is the default of `meshd ask --max-tokens`.
 ASK_TOKENS: Final = 256
 CHAT_TEMPERATURE: Final = 0.7
 
@@ -68,11 +69,13 @@ ShowRoute = Annotated[
     bool, typer.Option("--show-route", "--verbose", help="Print the speed, and the nodes that served the request.")
 ]
 
-# This matches an argument that was quoted, is "-" for standard input, or looks like an address.
+# This matches an argument that is probably not a word of an unquoted prompt: one that contains a space, is "-"
+# (standard input), or looks like a network address.
 _NO_PLAIN_WORD: Final = re.compile(r"\s|^-$|://|[a-z.]\S*:\d+$")
 _NEW_CHAT_HINT: Final = "/new starts a new conversation"
 _MULTILINE_DELIMITER: Final = '"""'
-# Only Ollama's slash commands may have arguments, so that input such as "/tmp is full" is treated as a prompt.
+# This matches a slash command in the chat. Only Ollama's commands may have arguments, so that input such as "/tmp is
+# full" is treated as a prompt.
 _COMMAND: Final = re.compile(r"/([a-z]+|\?|(set|show|load|save|help|\?) .*)", re.DOTALL)
 _HELP: Final = (
     f"{_NEW_CHAT_HINT}, /quit exits, Ctrl-C stops a response; put a multi-line "
@@ -161,7 +164,7 @@ def _connect(url: Sequence[str] | None, state: Path | None) -> tuple[Client, str
 
 
 def opening(system: str | None) -> list[Message]:
-    """The messages that a conversation starts with."""
+    """Return the initial messages of a conversation: the system message, if there is one."""
     return [{"role": "system", "content": text_of(system, "--system")}] if system else []
 
 

@@ -62,7 +62,8 @@ def with_images(text: str, model_sees: Callable[[], bool], before: str = "") -> 
 def _file_before(text: str, first: int, end: int) -> tuple[int, Path | None]:
     """Find the longest path of an existing file that ends at index ``end`` of ``text``.
 
-    Return its start and the path, or ``end`` and None. It may have spaces, which a terminal escapes when a file is dropped.
+    Return the path's start index and the path, or ``end`` and None if there is no such file. The path may contain
+    spaces, which a terminal escapes with backslashes when a file is dragged into it.
     """
     for beginning in _PATH_START.finditer(text, first, end):
         name = text[beginning.start() : end]

@@ -20,6 +20,7 @@ from meshd.install.services.choice import choose
 from meshd.install.services.service import Service
 from meshd.system.state_folder import holder_of
 
+# `meshd service status` exits with this status if the service is not running.
 NOT_RUNNING: Final = 3
 
 app = typer.Typer(help="Start this device's node at boot and keep it running.", no_args_is_help=True)

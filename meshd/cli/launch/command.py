@@ -32,6 +32,7 @@ from meshd.status.documents import StatusDocument
 from meshd.system.foreground import run_in_foreground
 
 _STATUS_TIMEOUT_S: Final = 5.0
+# This file in the state folder records that the notice about caching prompts on disk has been shown.
 _NOTICE_MARKER_FILE: Final = "launch.told"
 
 

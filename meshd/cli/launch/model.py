@@ -17,10 +17,11 @@ from meshd.errors import LocalError
 from meshd.models.catalog import MENU, CatalogEntry, row_of
 from meshd.models.names import find_model
 
+# This dummy tool is sent to test whether a model's chat template supports tool calling.
 _ANY_TOOL: Final = {"type": "function", "function": {"name": "any"}}
 
 Advice = Callable[[str], str]
-"""A function that recommends an alternative to the named model ("" if there is no model). It may take a second."""
+"""A function that takes a model's name, or "" if the room has no model, and recommends another. It may take a second."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,8 +63,8 @@ def prepare(client: Client, name: str) -> AgentModel:
     """Wait until the room can serve a model, and return the model's properties."""
     if not _is_only_on_peers(client, name):
         name = bring_up(client, name, "", here=False, named=False)
-    # Tool support is known only to a node that has applied the chat template, and this request is routed to such a
-    # node.
+    # Tokenise a prompt with a dummy tool to detect native tool calling. The request is routed to a node that can apply
+    # the model's chat template, which is the only way to find out.
     tokenized = client.post("/tokenize", {"model": name, "prompt": "Hi", "tools": [_ANY_TOOL]})
     model = describe(client, name)
     return replace(model, has_tools=False) if tokenized.get("generic_tools") else model

@@ -26,7 +26,7 @@ from meshd.errors import LocalError, UsageError
 
 _STANDALONE: Final = "--standalone"
 _SERVERS: Final = ("acp", "serve")  # These subcommands already run a private server, and reject --standalone.
-# Preview builds of every version report 0.0.0, so that number is treated as unknown.
+# This extracts OpenCode's major version. Preview builds of every version report 0.0.0, so that number is not matched.
 _VERSION: Final = re.compile(r"^(?:opencode )?v?(?!0\.0\.0)([0-9]{1,9})\.[0-9]+\.[0-9]", re.MULTILINE)
 _OLD_VERSIONS: Final = "1.* | 0.[1-9]*"  # These shell `case` patterns match the versions before 2.
 _LIST_START: Final = re.compile(r"^\[", re.MULTILINE)
@@ -51,9 +51,9 @@ class _Source(Struct, frozen=True):
 
 
 def confined(program: str, start: AgentInvocation, key: str | None) -> AgentInvocation:
-    """Return the invocation with a private server, unless OpenCode is known to be older than version 2.
+    """Return the invocation changed so that OpenCode runs its own server instead of using the shared background one.
 
-    Raises LocalError if it could still use another provider.
+    Versions before 2 need no change. Raises LocalError if OpenCode could still use a provider other than the room.
     """
     environment = start.environment(os.environ, key)
     version = _major_version(program, environment)
@@ -155,7 +155,7 @@ def _output(program: str, environment: Mapping[str, str], *arguments: str, folde
     """Return what OpenCode prints for these arguments. Raises LocalError."""
     command = f"`opencode {' '.join(arguments)}`"
     try:
-        ended = subprocess.run(  # noqa: S603  # the program that the user named
+        ended = subprocess.run(  # noqa: S603 - The user chose this program.
             [program, *arguments],
             cwd=folder,
             env=environment,

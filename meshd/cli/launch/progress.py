@@ -23,6 +23,7 @@ from meshd.system.terminal import printable, unfiltered
 
 _POLL_S: Final = 1.0
 _LINE_EVERY_S: Final = 15.0
+# When the agent exits, prefill statistics are printed for its first prompt and this many of its last prompts.
 _LAST_PROMPTS: Final = 4
 _SAVE_TITLE: Final = "\x1b[22;0t"
 _RESTORE_TITLE: Final = "\x1b[23;0t"

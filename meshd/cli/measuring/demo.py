@@ -95,14 +95,17 @@ def demo(
 
 
 def _default_model() -> str:
-    """Return the smallest model in the best installed engine's format. Its bare name would match any stored format."""
+    """Return the name of the demo's default model: a GGUF if llama.cpp is installed, otherwise the BF16 checkpoint.
+
+    The format is named explicitly, because the model's name alone would match whichever format is already stored.
+    """
     return f"{BUILT_IN}:{DEFAULT_QUANTISATION}" if ENGINES["llama"].installed else f"{BUILT_IN}@bf16"
 
 
 def _forget_settings() -> None:
-    """Unset the environment variables of this device's own node.
+    """Unset the MESHD_* environment variables that configure this device's regular node.
 
-    With them, the demo's daemons would join that node's room or lack memory.
+    If the demo's daemons inherited them, they could join that node's room or be given too little memory.
     """
     for name in list(os.environ):
         if name.startswith("MESHD_") and not name.startswith(("MESHD_ROUTE_", "MESHD_TRACEBACK")):

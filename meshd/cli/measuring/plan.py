@@ -49,6 +49,7 @@ EXIT_FULLY_REPLICATED = (
 )
 # This is the width of the plan's table, excluding the node names and the layer chart.
 _TEXT_COLUMNS = 52
+# `meshd elect` uses this placeholder id for the hypothetical additional device.
 _NEW_DEVICE_ID = NodeId("f" * 32)
 
 
@@ -342,7 +343,7 @@ def _show_models(plans: Sequence[ModelPlan], names: Sequence[str], without: int 
 
 
 def spec_of(document: Mapping[str, Any]) -> ModelSpec:
-    """Build a ModelSpec from ``/mesh/model``, with just the sizes an election needs."""
+    """Build a ModelSpec from the ``/mesh/model`` response, with just the sizes needed to assign layers to nodes."""
     embed, head = int(document["embed_bytes"]), int(document["head_bytes"])
     spec = ModelSpec(
         name=document["model"],

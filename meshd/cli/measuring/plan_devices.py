@@ -69,9 +69,9 @@ def seen_room(url: Sequence[str] | None, state: Path | None) -> SeenRoom:
 
 
 def rooms_for(models: Sequence[LocalModel], seen: SeenRoom, here: ThisDevice) -> list[Room]:
-    """Return the planner's `Room` for each model, and print which nodes are left out.
+    """Return the planner's description of the room for each model, and print which nodes are excluded.
 
-    Every `Room` has the devices that take part in the first model.
+    All the descriptions list the same devices: those that can take part in serving the first model.
     """
     left_out = seen.left_out(models[0].spec.digest, kv_type_of(models[0].spec))
     for name, reason in left_out.items():

@@ -21,7 +21,7 @@ _MIN_REPORTED_SPEEDUP: Final = 1.1
 # These acceptance rates were measured by `BENCH=one_answer`, with SmolLM2-135M drafting for SmolLM2-1.7B.
 _DRAFT_MODEL_ACCEPTANCE_RATES: Final = {"prose": 0.55, "code": 0.85}
 _DRAFT_HEAD_ACCEPTANCE_RATES: Final = {"prose": 0.7, "code": 0.85}  # These acceptance rates are assumed, not measured.
-# A draft model takes this many times longer per byte of weights, because its layers are small.
+# Per byte of weights, a draft model takes this many times as long as the main model, because its layers are small.
 _DRAFT_COST_FACTOR: Final = 1.5
 
 
@@ -131,7 +131,11 @@ def plan_speed(
 
 
 def _routes(spec: ModelSpec, expected: ExpectedSpeed, devices: list[RoomDevice], *, splits: bool) -> list[list[float]]:
-    """Return per-stage times in seconds, for the fastest non-speculative route and each even split across full replicas."""
+    """Return the time per pipeline stage, in seconds, for each candidate route.
+
+    The first candidate is the fastest route without speculative decoding. The others divide the layers among two or
+    more nodes that each hold the whole model, so that all stages take equally long.
+    """
     speeds = sorted(
         (each.ram_mb_per_s for each in devices if splits and each.layers == spec.whole and each.ram_mb_per_s),
         reverse=True,

@@ -31,8 +31,10 @@ from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.system import device
 from meshd.vocabulary import MB
 
+# This is the time limit for the whole self-test.
 LIMIT_S: Final = 105.0
 _RANDOM_MODEL_NAME: Final = "random-llama"
+# This matches the folder part of a file path, which is removed from the report for privacy.
 _PATH_PREFIX: Final = re.compile(r"(?<![\w/:.])(?:[A-Za-z]:|~)?[/\\](?:[^/\\\n:,;]+[/\\])+")
 
 Report = dict[str, Any]

@@ -96,9 +96,9 @@ def _list_table(rows: Sequence[_Row]) -> RenderableType:
 
 
 def _weights(row: _Row) -> str:
-    """Format the size of a model's weights on this disk, with the number of layers if the copy is partial.
+    """Format the size of a model's weights on this disk, with the number of layers if only some are stored.
 
-    Spares may be evicted, so they do not count towards a complete copy.
+    Spare layers (stored only for failover) may be evicted, so they do not count towards a complete model.
     """
     size = size_text(row["weight_mb_on_disk"])
     spares = min(row["spare_layers"], row["layers_on_disk"])

@@ -92,7 +92,10 @@ def _agrees(meant: str, state: Path) -> bool:
 
 
 def _remove_everywhere(meant: str, served_as: list[str], store: ModelStore, state: Path) -> None:
-    """Delete a model from all devices. It is unlisted first, because the node would download a listed model again."""
+    """Delete a model from all devices.
+
+    The model is first removed from the room's model list, because the node would otherwise download it again.
+    """
     model = store.find(meant)
     size_bytes, weights_mb = (model.disk_bytes, held_mb(model)) if model else (0, 0)
     downloads = store.downloads_of(meant)

@@ -78,7 +78,8 @@ from meshd.vocabulary import MB, Capability, is_model_name, stored_name
 
 _POLL_S: Final = 0.2
 _STDIN_TIMEOUT_S: Final = 1.0
-_MAX_TOKENS: Final = 2048  # The default limit is large enough to include reasoning tokens.
+# This is the default limit on a response's length. It is large enough to include reasoning tokens.
+_MAX_TOKENS: Final = 2048
 
 
 def run(
@@ -228,7 +229,7 @@ def _arguments(model: str | None, words: Sequence[str]) -> tuple[str | None, str
 
 
 def _is_path(text: str) -> bool:
-    return bool(re.match(r"(~|\.{1,2}|[A-Za-z]:)[/\\]|/.*\.gguf$", text)) or os.path.exists(text)  # noqa: PTH110  never raises
+    return bool(re.match(r"(~|\.{1,2}|[A-Za-z]:)[/\\]|/.*\.gguf$", text)) or os.path.exists(text)  # noqa: PTH110 - Unlike pathlib, os.path never raises here.
 
 
 def _has_input() -> bool:
@@ -466,9 +467,9 @@ class Launch:
         return find_model(name, [each for each in known if each not in failed])
 
     def _obtain(self, given: str) -> tuple[str, str]:
-        """Return the name of the model that the node should load, and its digest if that was decided here.
+        """Resolve the model that the user asked for, downloading it if no node has it.
 
-        Pulls a model that no node has.
+        Return the name that the node should load, and the model's digest if this download determined it (otherwise "").
         """
         from meshd.models.sources.paths import is_on_disk
 
@@ -515,13 +516,18 @@ class Launch:
         twins = [name for name, its in served.items() if its.digest == model.spec.digest]
         if suffix:
             return model.name + suffix, ""
-        # Each name may have its own presets, so the names are not interchangeable.
+        # Do not substitute another name that serves the same weights, because each name may have its own default
+        # settings.
         if has_presets(self._store, model.spec.digest):
             twins = []
         return next(iter(twins), model.name), model.spec.digest if pulled and self._settings.dtype == "auto" else ""
 
     def _fetch_head(self, model: StoredModel) -> None:
-        """Download a missing draft head if the node would use it. A running node is queried, as its flags are not saved."""
+        """Download the model's draft head for speculative decoding, if it is missing and the node would use it.
+
+        The settings come from the running node if there is one, because its command-line flags are not saved in any
+        file.
+        """
         node = status_of(self._client) if self._client else self._settings
         if node.draft == "auto" and not node.offline:
             draft_head.fetch_if_missing(model, self._store)

@@ -78,7 +78,7 @@ def stop(
 
 
 def _unload(client: Client, model: str, *, asks: bool) -> None:
-    """Unload a model on one node. If `asks` is set, offer to unload a listed model on the other devices too."""
+    """Unload a model on one node. With `asks`, offer to unload it on all devices if it is on the room's model list."""
     status, peers, name = status_of(client), peers_of(client), model.partition(",")[0]
     own, listed = model_among(status.models, name), find_model(name, listed_in(client) or ())
     others = [peer for peer in peers.present if peer is not peers.me]

@@ -19,7 +19,7 @@ from meshd.models.sources.source import Source
 
 
 def engine_advice(source: Source, folder: Path) -> str:
-    """Return advice for a model whose engine is not installed here, or "". ``folder`` has the model's small files."""
+    """Return advice for a model whose engine is not installed here, or "". ``folder`` holds its configuration files."""
     has_llama = ENGINES["llama"].installed
     if source.mixture:
         return "" if has_llama else f"{source.name} needs llama.cpp, which is not installed here (`meshd install gguf`)"

@@ -137,7 +137,10 @@ def _room_digests(state: Path) -> dict[str, str]:
 
 
 def _leave_trial_to_node(spec: ModelSpec, folder: Path, store: ModelStore, state: Path | None) -> bool:
-    """Return whether the model in ``folder`` may be stored before its trial run. Tell the user why an update has to wait."""
+    """Return whether the model's slow first test run (its trial run) can be deferred until a node loads the model.
+
+    A model that replaces an existing one must be tested first. In that case a warning explains the delay.
+    """
     if not is_slow_to_record(spec) or embedder_in(folder) is not None or trial_verdict.exists(folder):
         return False
     if replaced := _name_to_replace(spec, store, state):
@@ -156,7 +159,7 @@ def _name_to_replace(spec: ModelSpec, store: ModelStore, state: Path | None) -> 
 
 
 def ensure(name: str, state: Path | None = None) -> tuple[ModelSpec, Path | None]:
-    """Return a model's spec and store, pulling it if absent. The store is None for the hash model."""
+    """Return a model's spec and store folder, downloading it if needed. The synthetic test model has no folder (None)."""
     from meshd.models.sources.paths import is_on_disk
 
     if is_hash_model(name):
@@ -189,13 +192,14 @@ def fetch(
     for_answer: bool = False,
     time_left: TimeLeft | None = None,
 ) -> StoredModel:
-    """Pull a model, printing progress and warnings on stderr.
+    """Download or import a model, printing progress and warnings on stderr.
 
-    If the disk is too small, the spare layers of the node in `state` are evicted. If `may_spread` is set, layers can
-    also be stored on that node's peers.
+    If the disk is too small, the layers that the node in `state` stores only for failover (spares) are evicted. If
+    `may_spread` is set, layers can also be stored on that node's peers.
 
-    `for_answer` means that the node is about to serve the model. A long trial run is then left to the node, unless the
-    model replaces another model or has failed a trial run before.
+    `for_answer` means that the node is about to serve the model. If recording the reference outputs (the trial run)
+    would be slow, it is then left to the node, unless the model replaces another model or has failed a trial run
+    before.
     """
     from meshd.cli.pulling.engine_advice import engine_advice
     from meshd.cli.pulling.eviction import evict_for
@@ -209,7 +213,8 @@ def fetch(
     trust_pips_certificates()
     before = store.digests()
     with bars(time_left=time_left) as shown, ExitStack() as stack:
-        progress = SharedProgress(shown)  # This also reports the progress of the trial run.
+        # This also reports the progress of the trial run, which records the model's reference outputs.
+        progress = SharedProgress(shown)
 
         def prove(folder: Path) -> None:
             spec = read_manifest(folder).spec
@@ -313,9 +318,9 @@ def held_mb(model: StoredModel) -> int:
 
 
 def _held(model: StoredModel) -> Sequence[LayerRange]:
-    """Return the ranges of a model's layers that are on this disk.
+    """Return the ranges of a model's layers that are on this disk, or no ranges if its folder is damaged.
 
-    A node fetches only the layers that it serves. A damaged folder has none.
+    A model may be incomplete, because a node downloads only the layers that it serves.
     """
     try:
         return model.open().held()

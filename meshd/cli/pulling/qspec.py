@@ -73,7 +73,7 @@ def record(
     elif draft is not None:  # The temporary file is on the store's disk, so that it can be renamed into place.
         command += ["--draft", str(draft)]
     environment = {**os.environ, JSON_LINES: "1"}
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment, text=True) as child:  # noqa: S603  no shell, our own module
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment, text=True) as child:  # noqa: S603 - meshd builds this command itself.
         if child.stdout is None or child.stderr is None:
             raise LocalError("the process that records the reference outputs (qspec) did not start")
         for line in map(JobLine.read, child.stdout):

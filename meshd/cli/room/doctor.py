@@ -79,7 +79,7 @@ def shown(documents: Documents, found: Sequence[Finding]) -> RenderableType:
     for finding in found:
         lines.append(Text(f"\n{finding.severity}: {finding.text}", style=_STYLE[finding.severity]))
         lines.append(Text(f"  {finding.remedy}"))
-        # A remedy that includes the command also says on which device to run it.
+        # Print the command on its own line only if the advice does not already include it and say where to run it.
         if f"`{finding.command}`" not in finding.remedy:
             lines.append(Text(f"  $ {finding.command}", style="bold"))
     if not found:
@@ -118,7 +118,7 @@ def shown(documents: Documents, found: Sequence[Finding]) -> RenderableType:
 
 
 def probes(room: PeersDocument) -> list[Probe]:
-    """Probe all live peers concurrently from this machine."""
+    """Check from this machine, concurrently, whether each live peer's ports are reachable and its clock is correct."""
     living = [peer for peer in room.peers if peer.is_present and is_worth_probing(peer)]
     off_host = not (room.me and _loopback(room.me.mesh or ""))
     with ThreadPoolExecutor(_MAX_CONCURRENT_PROBES) as pool:

@@ -44,11 +44,13 @@ from meshd.vocabulary import Endpoint
 
 REQUEST_TIMEOUT_S: Final = 15.0
 PACKAGING_TIMEOUT_S: Final = (
-    600.0  # A node packages its own build for its first invite, which takes a minute on a slow device.
+    # Creating an invite may take this long. For its first one, a node packages its own build, which can take a minute.
+    600.0
 )
 JOIN_TIMEOUT_S: Final = 30.0
 MODEL_STATUS_TIMEOUT_S: Final = 5.0
 _JSON_FIELDS: Final = ("line", "link", "short_link", "ask_only", "expires_s")
+# The inviting node's response to a join request is read only up to about this many bytes.
 _MAX_REPLY: Final = 1 << 14
 _QUIET_ZONE: Final = 4  # The QR standard requires a margin of this many modules.
 
@@ -273,7 +275,10 @@ def _rejoin(text: str, folder: Path, state: Path | None) -> None:
 
 
 def _ask_the_owner(folder: Path, *, at_boot: bool | None, allow_upgrades: bool | None) -> bool:
-    """Record the consent to upgrades, and return whether a service is to be installed."""
+    """Ask the user whether to start at boot and allow remote upgrades, unless flags or settings already decide that.
+
+    Save the choice about upgrades, and return whether a boot service should be installed.
+    """
     asks = sys.stdin is not None and sys.stdin.isatty()
     if installed(folder) is not None:
         at_boot = False

@@ -26,8 +26,11 @@ from meshd.gossip.invites.link import JoinLink
 from meshd.inference.llama_engine.kernels import build, on_demand
 from meshd.install.bootstrap import PROGRESS_S, note
 
+# This is the timeout for connecting to the inviting node.
 _CONNECT_S: Final = 15.0
+# A downloaded kernel library that is larger than this is rejected.
 _MAX_BYTES: Final = 8 << 20
+# The response starts with an authentication tag of this length, followed by the library.
 _TAG_BYTES: Final = 32
 
 

@@ -11,7 +11,7 @@ from meshd.status.documents import PeersDocument
 
 
 def next_steps(state: Path, former_id: str) -> list[str]:
-    """Return the steps that remain after this device stops using the key ``former_id``, one for each line."""
+    """Return the lines of instructions that the user must follow after this device stops using the key ``former_id``."""
     room = background.peers(state)
     steps = []
     if room is None:

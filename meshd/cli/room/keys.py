@@ -168,7 +168,7 @@ def use(
     path = _path(state, file)
     before = mesh_key.load(path)
     ring = before.use(mesh_id)
-    # The node is asked first, because it may not accept the new API key yet.
+    # Query the node before saving the change, because afterwards it may not accept the new API key straight away.
     steps = next_steps(state_dir(state), before.mesh_id()) if ring.first != before.first else []
     mesh_key.save(path, ring)
     typer.echo(f"key {ring.mesh_id()} is in use")

@@ -1,4 +1,7 @@
-"""The short form of ``meshd status``: five lines, then one for each further model, prompt, error and warning."""
+"""Renders the default summary of ``meshd status``.
+
+It has five lines, plus one line for each additional model, prefill, error and warning.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +77,7 @@ def sole_gateways(status: StatusDocument, peers: Sequence[PeerEntry]) -> list[st
 
 
 def gateway_loss_words(gateway: str) -> str:
-    """Return the line that says what the failure of a sole gateway would do."""
+    """Return the warning that remote devices may be disconnected if their only relay node (gateway) fails."""
     return f"without {gateway}: remote devices may be disconnected"
 
 

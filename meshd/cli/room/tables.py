@@ -32,9 +32,11 @@ _LEADING_FIELDS: Final = (
 )  # These status fields are shown first.
 # This maps each `PeerEntry.role` to its label in the "stage" column.
 _STAGE_LABELS: Final = {"lane": "all", "entry": "first", "tail": "last", "observer": "none"}
+# These columns of `meshd peers` are dropped, in this order, until the table fits the terminal.
 _OPTIONAL_COLUMNS: Final = ("free", "capacity", "tok/s", "queue", "rtt", "seen")
 _ROUTE_STATES: Final = {"proven": "measured", "unsampled": "not measured", "stale": "outdated", "decayed": "outdated"}
 _UNLIMITED_WIDTH: Final = 10_000
+# These are the exit statuses of `meshd hive --check`.
 HEALTHY, NO_REDUNDANCY, BROKEN = 0, 3, 4
 
 
@@ -194,7 +196,7 @@ def headline(hive: HiveDocument) -> Text:
 
 
 def hive_table(document: HiveDocument, gateways: Sequence[str] = ()) -> RenderableType:
-    """Render the status, a row per stage and a line per problem."""
+    """Render a model's layer coverage: a summary, the number of replicas of each layer range, and any problems."""
     table = Table(box=None, pad_edge=False)
     for heading in ("layers", "replicas"):
         table.add_column(heading)

@@ -48,6 +48,7 @@ from meshd.vocabulary import NodeStatus
 
 # Other nodes have this long to take over a node's layers. The timer restarts while any of them is loading.
 REDUNDANCY_TIMEOUT_S: Final = 30.0
+# These are the timeout for a status query, the timeout for a command or wheel transfer, and the polling interval.
 _ASK_S, _WHEEL_S, _POLL_S = 6.0, 130.0, 0.2
 _UNRESPONSIVE_TIMEOUT_S: Final = 30.0  # An installation counts as failed if the node does not respond for this long.
 
@@ -90,8 +91,8 @@ def upgrade(
 def _own_build(rollout: Rollout, me: PeerEntry, folder: Path) -> BuildWheel:
     """Return this device's build of meshd, with its wheel.
 
-    This is the running command's build, unless the node has a later build that the command may not run (see
-    `overlay.for_commands`).
+    This is normally the build that this command runs from. If the node has since received an upgrade that the CLI is
+    not allowed to execute (see `overlay.for_commands`), that build is fetched from the node instead.
     """
     place = overlay.current(folder)
     if place is not None and overlay.has_build(place) and not overlay.is_entered():
@@ -273,7 +274,7 @@ class Rollout:
     # --- requests to this device's node -------------------------------------------------------------------------------
 
     def nodes(self) -> list[PeerEntry]:
-        """Return the room's nodes, this one first, with the admission status of each of their models."""
+        """Return the room's nodes, starting with this device's, and whether each of their models has been verified."""
         if (found := wait_for(self._nodes, HAND_OVER_S)) is None:
             raise LocalError("this device's node does not answer; see `meshd logs`")
         return found

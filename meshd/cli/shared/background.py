@@ -37,6 +37,7 @@ from meshd.vocabulary import HTTP_PORT, Endpoint
 # Startup may use this much CPU time, or stall for this long. A Raspberry Pi is slow on its first start, when Python
 # compiles the daemon's modules.
 START_S: Final = 60.0
+# This is how long to wait for a node to exit after asking it to stop.
 STOP_S: Final = 45.0
 _POLL_S: Final = 0.1
 _Document = TypeVar("_Document")
@@ -202,7 +203,7 @@ def _spawn(state: Path, flags: Sequence[str]) -> subprocess.Popen[bytes]:
         log = path.open("ab")
     command = module_command("meshd", "start", "--log-time", "--state-dir", state.absolute(), *flags)
     with log:
-        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, **system.DETACHED)  # noqa: S603  no shell, our own module
+        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, **system.DETACHED)  # noqa: S603 - meshd builds this command itself.
 
 
 def _address(state: Path) -> str:
@@ -249,9 +250,10 @@ def _asked_to_stop(state: Path, pid: str) -> bool:
 
 
 def _signal(pid: str) -> None:
-    """Signal the node's process to stop, if it really is meshd's.
+    """Send a stop signal to the process ``pid``, after checking that it really is meshd.
 
-    A node in a container writes a process id of its own namespace, which here belongs to another program.
+    A node in a container records a pid from its own namespace, and outside the container that pid may belong to another
+    program.
     """
     try:
         ours = not Path("/proc/self").exists() or b"meshd" in Path(f"/proc/{int(pid)}/cmdline").read_bytes()

@@ -27,7 +27,8 @@ from meshd.status.model import ModelState
 from meshd.vocabulary import F16
 
 _POLL_S: Final = 0.2
-# A model must stay idle this long to count as idle, because it is briefly idle before the room plans its memory.
+# A model must report the idle (unloaded) state for this long before the command believes it. A new model is briefly
+# idle until the room has allocated memory for it.
 _IDLE_S: Final = 3.0
 _NO_KV_TYPES: Final = (
     "this node is an older meshd, which has no --kv-type: run "
@@ -97,7 +98,8 @@ def _in_room(client: Client, name: str, kv_type: str) -> str:
 def _on_node(client: Client, wanted: str, *, here: bool, keep: bool) -> str:
     """Load an additional model on one node, and return the model's name once it is ready.
 
-    If `keep` is set, the node reloads the model at its next start, even if it had adopted the model from its room.
+    If `keep` is set, the node saves the model and reloads it at its next start, even if it originally loaded the model
+    only because its peers serve it.
     """
     name = wanted.partition(",")[0]  # This strips the options of a synthetic test model.
     status = status_of(client)

@@ -97,6 +97,7 @@ def _seconds(given: object) -> float:
 
 # If the node does not list its peers within this time, the request is sent without fallback nodes.
 _PEERS_TIMEOUT_S: Final = 1.0
+# This is the largest value that --timeout accepts.
 MAX_SECONDS: Final = 1e9
 Timeout = Annotated[
     float, typer.Option("--timeout", parser=_seconds, metavar="SECONDS", help="How long to wait; 90, 90s or 15m.")
@@ -205,9 +206,10 @@ def urls_of(given: Iterable[str], flag: str = "--url") -> list[str]:
 
 
 def api_key(state: Path) -> str | None:
-    """Return the API key: MESHD_API_KEY, else the one derived from the state folder's mesh key, else its local key.
+    """Return the API key for requests to a node. Error messages never include a key.
 
-    No message shows a key.
+    The key is MESHD_API_KEY if that is set. Otherwise it is derived from the mesh key or, if there is none, it is the
+    key that the state folder holds for local clients.
     """
     given = user_text.unquoted(os.environ.get("MESHD_API_KEY", "").strip()).removeprefix("Bearer ")
     if given and not is_sendable(given):
@@ -243,7 +245,7 @@ def model_name(given: str) -> str:
 
 
 def typed(read: Callable[[TextIO], str]) -> str:
-    """Read standard input with ``read``. Raises UsageError like `text_of`."""
+    """Read standard input with the function ``read``. Raises UsageError if it is closed or is not UTF-8 text."""
     if sys.stdin is None:
         raise UsageError("standard input is closed")
     try:
@@ -316,6 +318,7 @@ def show(
 
 # --- progress bars ----------------------------------------------------------------------------------------------------
 
+# Progress that is printed as lines, rather than as a bar, is updated at most this often.
 LINE_EVERY_S: Final = 5.0
 # These labels replace internal stage names that a new user would not understand.
 _LABELS: Final = {"qspec": TRIAL_RUN, "waiting": "waiting for another pull"}
@@ -326,7 +329,7 @@ TimeLeft = Callable[[WaitPhase], float | None]
 
 
 class _IfCounted(ProgressColumn):
-    """A column that is empty for a stage without a total, where rich would write question marks."""
+    """A progress bar column that stays empty if a task's total is unknown, where rich would show question marks."""
 
     def __init__(self, column: ProgressColumn) -> None:
         super().__init__()

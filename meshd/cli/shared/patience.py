@@ -14,9 +14,14 @@ from meshd.status.coverage import format_ranges
 from meshd.status.documents import HiveDocument, ListedEntry, OwnModel
 from meshd.status.model import ModelState, ReasonCode
 
-REPORTS_S: Final = 8.0  # This allows time for all nodes to report whether they can host the model.
-STALL_S: Final = 900.0  # This is long enough to load one layer of a large model from a memory card.
-DOWNLOAD_S: Final = 24 * 3600.0  # This can be long because the node detects a stalled download itself.
+# A command waits this long before reporting that a model cannot be loaded, so that all nodes can report whether they
+# can host it.
+REPORTS_S: Final = 8.0
+# Loading a model times out after this long without progress. That is enough to load one layer of a large model from a
+# memory card.
+STALL_S: Final = 900.0
+# This is the timeout for a download. It can be long, because the node detects a stalled download itself.
+DOWNLOAD_S: Final = 24 * 3600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +64,7 @@ def waiting_for(own: OwnModel, hive: HiveDocument | None) -> Waiting | None:
 
 
 def _on_trial(name: str, hive: HiveDocument | None) -> Waiting | None:
-    """Return the progress of a model whose layers are loaded but whose trial run has not finished, or None."""
+    """Return the progress of a loaded model that is still waiting for its first test (the trial run), or None."""
     if hive is None or not hive.arriving or hive.absent:
         return None
     if any(arrival.progress < LOADED for arrival in hive.arriving):
