@@ -14,18 +14,22 @@ from meshd.directory import Directory
 
 TIMING_OPTION: Final = "meshd_timing"  # Setting this key in ``stream_options`` requests a `timing_comment`.
 
+# This matches the time to first token and the total time in a Server-Timing header or an SSE comment.
 _TIMING: Final = re.compile(r"(?:: )?ttft;dur=([0-9]{1,9}\.[0-9]), total;dur=([0-9]{1,9}\.[0-9])")
 
 
 class GenerationTime(NamedTuple):
-    """The seconds from the start of the prefill to the first token, and to the last."""
+    """The time in seconds from the start of the prefill to the first generated token, and to the last one."""
 
     first_token_s: float
     total_s: float
 
 
 def route_headers(use: RouteUse) -> Headers:
-    """Return the headers that describe a request's route: ``X-Mesh-Route: n1[0:15]->n2[15:30]`` and ``X-Mesh-Mode``."""
+    """Return the ``X-Mesh-Route`` and ``X-Mesh-Mode`` headers, which describe the pipeline that served a request.
+
+    The route lists each node with its layers, as in ``n1[0:15]->n2[15:30]``.
+    """
     hops = use.signature.rpartition("|")[2]
     text = "".join(char if " " <= char <= "~" else "?" for char in hops)
     return ("X-Mesh-Route", text), ("X-Mesh-Mode", use.mode)

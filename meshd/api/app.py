@@ -60,9 +60,11 @@ from meshd.hosting.hosted_model import HostedModel
 from meshd.vocabulary import HTTPS_HEADER, Endpoint
 
 MAX_EVENT_STREAMS = 32
+# Requests to these paths may contain images, so they get a larger body limit if any model accepts images.
 _CHAT_PATHS = ("/chain", "/v1/chat/completions", "/v1/responses", "/v1/messages", "/api/chat", "/api/generate")
 _OLLAMA_BANNER = Response(200, b"Ollama is running", (("Content-Type", "text/plain; charset=utf-8"),))
-# Clients append these paths to a configured base URL.
+# Clients append these paths to a configured base URL, so mistakes in that URL, such as an extra /v1, are corrected for
+# them.
 _CLIENT_PATH_PREFIXES = ("/v1/", "/api/", "/tokenize/", "/detokenize/", "/health/")
 
 
@@ -85,7 +87,7 @@ class Route:
 
 
 class WrongMethod(MethodNotAllowed):
-    """A 405 with an Allow header."""
+    """An HTTP 405 error, whose Allow header lists the supported methods."""
 
     def __init__(self, message: str, allow: str) -> None:
         super().__init__(message)
@@ -201,7 +203,10 @@ class App:
     # --- checks that run before the handler ---------------------------------------------------------------------------
 
     def style(self, head: Request) -> ResponseStyle:
-        """Return the error format of the requested API, and the headers for CORS, HTTPS and the address proof."""
+        """Return the error format of the requested API, and the headers that every response to this request needs.
+
+        The headers cover CORS, the HTTPS requirement, and the proof that this node knows the client's API key.
+        """
         https = ((HTTPS_HEADER, "required"),) if head.exposed else ()
         headers = self._proof_headers(head, self.guards.access) or self.guards.cors(head)
         return ResponseStyle(service.error_format(self._canonical(head.path)), (*headers, *https))
@@ -240,7 +245,7 @@ class App:
         )
 
     def _url(self, request: Request) -> str:
-        """Return this node's base URL for a caller. With HTTPS, the certificate covers its host."""
+        """Return the base URL at which the client can reach this node. An HTTPS URL uses a host that the certificate covers."""
         origin = _origin(request)
         if self._https is None or request.scheme != "https":
             return origin
@@ -322,7 +327,10 @@ class App:
     # --- APIs that are translated to chat completions -----------------------------------------------------------------
 
     def _translated(self, read: Callable[[Fields, ReplyStamp], Translation | Json]) -> Handler:
-        """Return the handler of a translated API. ``read`` returns the final response if there is nothing to generate."""
+        """Return the handler for an API, such as Anthropic's, whose requests are translated to chat completions.
+
+        ``read`` translates a request, or returns the final response if there is nothing to generate.
+        """
 
         async def handler(request: Request, writer: Writer) -> Response | None:
             fields = await read_body(request.body)

@@ -14,7 +14,9 @@ import trio
 from meshd.api.http.message import Response
 from meshd.errors import NotFound
 
+# The dashboard's files are served under this URL path.
 PREFIX: Final = "/dashboard/"
+# This maps file extensions to content types. Files with other extensions are not served.
 _TYPES: Final = {
     "html": "text/html; charset=utf-8",
     "js": "text/javascript; charset=utf-8",
@@ -22,6 +24,7 @@ _TYPES: Final = {
     "svg": "image/svg+xml",
     "txt": "text/plain; charset=utf-8",
 }
+# This is the dashboard's Content Security Policy.
 _POLICY: Final = "; ".join(
     (
         "default-src 'none'",
@@ -39,7 +42,7 @@ _POLICY: Final = "; ".join(
 
 
 def assets() -> dict[str, Path]:
-    """Return the dashboard's files by URL path; ``/`` is the page."""
+    """Map URL paths to the dashboard's files. The path ``/`` serves index.html."""
     folder = Path(__file__).with_name("dashboard")
     files = sorted(file for file in folder.rglob("*") if file.suffix[1:] in _TYPES)
     found = {PREFIX + file.relative_to(folder).as_posix(): file for file in files}
@@ -47,7 +50,7 @@ def assets() -> dict[str, Path]:
 
 
 async def asset(file: Path) -> Response:
-    """Read a file for each request, so that the daemon keeps none in memory. Raises NotFound."""
+    """Return a static file as an HTTP response, or raise NotFound. Files are not cached, to save memory."""
     try:
         body = await trio.to_thread.run_sync(file.read_bytes)
     except OSError as error:

@@ -42,8 +42,11 @@ from meshd.planning.away import has_current_entry, runs_far_away
 
 _Run = Callable[[Fields, EntryModel, HostedModel, Request, Writer], Awaitable[Response | None]]
 
+# A node runs or forwards at most this many requests at a time.
 MAX_REQUESTS = 256
-KEEP_ALIVE_IGNORED = ("X-Mesh-Ignored", "keep_alive")  # Only an admin may decide which models stay loaded.
+# This response header tells a non-admin client that its keep_alive was ignored. Only an admin may decide which models
+# stay loaded.
+KEEP_ALIVE_IGNORED = ("X-Mesh-Ignored", "keep_alive")
 # This header forwards the client's short model name, which older entry nodes may not recognise.
 TYPED_MODEL = "x-mesh-typed-model"
 
@@ -138,7 +141,7 @@ class Dispatcher:
         self._lookup.digest_of(model)  # This call raises an error if no node serves the model.
 
     async def is_loaded_elsewhere(self, model: str) -> bool:
-        """Whether the room holds all layers of a model that this node does not serve. Raises ModelNotFound."""
+        """Whether the model is fully loaded in the cluster, but not served by this node. Raises ModelNotFound."""
         return self._lookup.local(self._lookup.meant(model)) is None and await self._may_be_loaded(model)
 
     async def pass_on(self, request: Request, writer: Writer, *, model: str) -> Response | None:
@@ -146,7 +149,7 @@ class Dispatcher:
         return await self._pass_on(request, writer, self._lookup.meant(model), None)
 
     async def _may_be_loaded(self, model: str) -> bool:
-        """Whether this node serves the model, or the room holds all its layers."""
+        """Whether this node serves the model, or all of the model's layers are loaded in the cluster."""
         if self._lookup.local(self._lookup.meant(model)):
             return True
         card = await self._lookup.card(model)
@@ -204,7 +207,9 @@ class Dispatcher:
                     try:
                         return await self._pass_on(self._in_full(request, call.fields, meant), writer, meant, left_s)
                     except (NoOtherEntry, StageUnavailable):
-                        pass  # Fall back to the local path, which can tell which stages to wait for.
+                        # Fall back to coordinating the request on this node, which can work out which pipeline stages
+                        # to wait for.
+                        pass
                     except EntriesLost as lost:
                         return await self._resume_here(operation, call, local, writer, lost)
                 try:
@@ -220,7 +225,7 @@ class Dispatcher:
     async def _run_here(
         self, operation: _Operation, call: _Call, local: HostedModel, own: EntryModel, writer: Writer
     ) -> Response | None:
-        """Run the request with this node as its entry, once the model is loaded. Raises Reloading."""
+        """Wait for the model to load, and run the request with this node as its coordinator (entry node). Raises Reloading."""
         own = await self._as_named(call, own, local)
         fields = _parameters(operation, call, own)
         left_s = call.left_s(call.request_now())
@@ -256,7 +261,7 @@ class Dispatcher:
         return await self._on_demand.ready(model, deadline_s, may_list=may_list)
 
     async def _as_named(self, call: _Call, own: EntryModel, local: HostedModel) -> EntryModel:
-        """Return the model under the name that the caller typed, with that name's preset."""
+        """Return the model labelled with the name that the client used, and with that name's default settings (preset)."""
         typed = call.model
         if call.request.passed_on:
             typed = call.request.headers.get(TYPED_MODEL, call.model)
@@ -265,7 +270,7 @@ class Dispatcher:
         return replace(own, spec=spec, pdfs=self._pdfs, preset=preset)
 
     def _in_full(self, request: Request, fields: Fields, meant: str) -> Request:
-        """Return the request with the model's full name in place of a short one, which an older node may not know."""
+        """Expand a short model name in the request to the full name, because older nodes may not recognise short names."""
         typed = fields.text("model")
         name = next((hive.model for hive in self._lookup.hives() if meant in (hive.model, hive.digest)), typed)
         if name == typed or not is_short_name(typed):
@@ -285,7 +290,7 @@ class Dispatcher:
         try:
             return await self._node.pass_on(passed, writer, digest=digest, deadline_s=deadline_s)
         except NoOtherEntry:
-            if owner(local) is not None:  # This node is a working entry node, but for a different model.
+            if owner(local) is not None:  # This node is ready to serve requests, but only for a different model.
                 raise
             raise not_ready(local) from None  # Report why this node is not ready, because that is the problem to fix.
 

@@ -32,10 +32,13 @@ from meshd.inference.pooling import VALUE_BYTES, InputText, TokenInput
 from meshd.models.gguf.embedder import EmbedderSpec
 from meshd.vocabulary import MB
 
+# One request may embed or rerank at most this many inputs.
 MAX_INPUTS: Final = 32_768
 MAX_REQUEST_BYTES: Final = 64 * MB  # This limits the memory for one request's token ids and results.
+# All embedding requests on a node share this much memory for token ids and results.
 _MEMORY_BUDGET_BYTES: Final = 256 * MB
 _RESPONSE_CHUNK_BYTES: Final = 64 << 10
+# These field values request what meshd does anyway, so they are not reported in X-Mesh-Ignored.
 _DEFAULT_FIELD_VALUES: Final[Mapping[str, tuple[object, ...]]] = {
     "truncation_direction": ("right", "Right"),
     "encoding_format": ("float",),
@@ -94,7 +97,7 @@ def require_task(own: EntryModel, task: str | None) -> None:
 
 
 class EmbeddingRoutes:
-    """One node's handlers for embeddings and reranking. Its tenants share the memory for results."""
+    """The HTTP handlers for embeddings and reranking. All clients share one memory budget for the results."""
 
     def __init__(self) -> None:
         self._memory = Budget(_MEMORY_BUDGET_BYTES, "memory for embeddings")
@@ -102,7 +105,7 @@ class EmbeddingRoutes:
     async def openai(
         self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, writer: Writer
     ) -> Response | None:
-        """Answer OpenAI's ``/v1/embeddings``."""
+        """Handle OpenAI's ``/v1/embeddings``."""
         embedder, items = _embedder(own), _inputs(fields)
         if not items:
             raise CallerError("input is required: a text, a list of texts, or token ids", param="input")
@@ -147,7 +150,7 @@ class EmbeddingRoutes:
     async def legacy(
         self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, _writer: Writer
     ) -> Response:
-        """Answer ``/api/embeddings``, Ollama's older route."""
+        """Handle ``/api/embeddings``, Ollama's older embedding route."""
         items = [prompt] if (prompt := fields.text("prompt")) else []
         texts = _Texts(items, "prompt", fields.flag("truncate", default=True), _ollama_limit(fields, own))
         async with self._computed(texts, own, node, request) as done:
@@ -217,18 +220,21 @@ class EmbeddingRoutes:
 
 # --- requests ---------------------------------------------------------------------------------------------------------
 
-# Batches are small, because the tokenizer runs one job at a time and chat requests must not be starved.
+# These constants limit the size of one tokenizer batch. Batches are small, because the tokenizer runs one job at a time
+# and chat requests must not be starved.
 _TOKENIZE_BATCH_TEXTS: Final = 128
 _TOKENIZE_BATCH_CHARS: Final = 128 << 10
 _MAX_RANK_FIELDS: Final = 16
+# The check for ids from another tokenizer examines this many inputs, and this many ids of each input.
 _TRIED_INPUTS, _TRIED_IDS = 16, 64
-# These thresholds detect ids from another tokenizer. Decoding and re-encoding OpenAI's ids loses 40% of them with
-# BERT's vocabulary, and 4% with XLM-R's.
+# Token ids are rejected as another tokenizer's if at least _FEWEST_IDS were tested, and decoding and re-encoding loses
+# at least _FEWEST_LOST of them and the fraction _LOST_SHARE. OpenAI's ids lose 40% with BERT's vocabulary, and 4% with
+# XLM-R's.
 _FEWEST_IDS, _FEWEST_LOST, _LOST_SHARE = 6, 3, 0.02
 
 
 def _embedder(own: EntryModel) -> EmbedderSpec:
-    assert own.embedder is not None  # noqa: S101 - the route has checked the model's task
+    assert own.embedder is not None  # noqa: S101 - The route has checked that this is an embedding or reranking model.
     return own.embedder
 
 
@@ -276,7 +282,7 @@ def _ollama_limit(fields: Fields, own: EntryModel) -> int:
 async def _encoded(texts: _Texts, own: EntryModel) -> AsyncIterator[Sequence[TokenInput]]:
     """Yield an embedding request's inputs as token ids, in small batches."""
     of_ids = bool(texts.items) and isinstance(texts.items[0], list)
-    assert isinstance(own.text, InputText)  # noqa: S101 - an embedder has a folder, and so a text worker
+    assert isinstance(own.text, InputText)  # noqa: S101 - Embedding models always have a text worker.
     for first, items in _slices(texts.items):
         numbered = [(f"{texts.param}[{at}]", item) for at, item in enumerate(items, first)]
         if of_ids:
@@ -399,7 +405,10 @@ def _floats(vector: bytes) -> bytes:
 async def _send_list(
     name: str, items: Iterable[bytes], rest: dict[str, Any], headers: Headers, writer: Writer
 ) -> Response | None:
-    """Answer with the JSON object ``rest`` plus ``items`` under ``name``, streamed in parts if it is large."""
+    """Respond with the JSON object ``rest``, extended by the list ``items`` under the key ``name``.
+
+    A large response is streamed in chunks.
+    """
     part = bytearray(b'%b,"%b":[' % (dump_json(rest).rstrip()[:-1], name.encode()))
     for index, item in enumerate(items):
         if len(part) >= _RESPONSE_CHUNK_BYTES:

@@ -17,7 +17,10 @@ from typing import Any, Final, TypeVar, cast
 from meshd.errors import CallerError
 
 MAX_DEPTH: Final = 64
-"""The nesting limit is far above any real request, and far below Python's recursion limit even on a deep stack."""
+"""The maximum nesting depth of a JSON body.
+
+It is far above any real request, and far below Python's recursion limit even on a deep stack.
+"""
 
 _TOO_DEEP: Final = f"the body is nested too deeply: at most {MAX_DEPTH} lists and objects may lie inside one another"
 
@@ -34,12 +37,16 @@ _PUNCTUATION_LIMITS: Final = (
     (b",", "commas", MAX_COMMAS, 32),
     (b'"', "quotation marks", MAX_QUOTES, 16),
 )
+# This matches the Unicode escapes for an opening bracket or brace, a quotation mark and a comma.
 ESCAPED_PUNCTUATION: Final = re.compile(rb"\\u00(?:[57][bB]|2[2cC])")
-MAX_FIELDS: Final = 1 << 14  # This limit applies to each JSON object.
-# Floats have their own limit, because serialising one costs as much as serialising twenty token ids.
+MAX_FIELDS: Final = 1 << 14  # One JSON object may have at most this many fields.
+# A body may contain at most this many floats. They have their own limit, because serialising a float costs as much as
+# serialising twenty token ids.
 MAX_FRACTIONS: Final = 1 << 14
-# Parsing an integer takes quadratic time in its length. This limit is still above the range of a float.
+# An integer may have at most this many digits, because parsing takes quadratic time. The limit is still above the range
+# of a float.
 _MAX_DIGITS: Final = 400
+# This table maps every digit to 0, so that a substring search can find long runs of digits.
 _DIGITS_AS_ZEROS: Final = bytes.maketrans(b"123456789", b"0" * 9)
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 # This pattern matches an escaped surrogate, a raw one, or a UTF-16 body, which may contain one.
@@ -150,7 +157,7 @@ class Fields:
 
     @property
     def document(self) -> Mapping[str, Any]:
-        """The raw object."""
+        """The underlying JSON object, without validation."""
         return self._document
 
     def get(self, name: str) -> Any:

@@ -58,10 +58,10 @@ from meshd.planning.away import can_answer_alone
 from meshd.reconnect import RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.vocabulary import F16, NodeId
 
-DEADLINE_GRACE_S: Final = (
-    0.25  # Wait this long past the deadline, so that the entry node's own timeout error can arrive.
-)
-JOURNAL_TIMEOUT_S: Final = 30.0  # This timeout lets the largest journal cross a slow link.
+# Wait this long past the deadline, so that the entry node's own timeout error can arrive.
+DEADLINE_GRACE_S: Final = 0.25
+# This is the timeout for transferring a response's failover journal. It lets the largest journal cross a slow link.
+JOURNAL_TIMEOUT_S: Final = 30.0
 # Only these headers are forwarded, because the entry node needs no others.
 _FORWARDED_HEADERS: Final = ("content-type", "accept", "x-request-id", "x-mesh-beat", TYPED_MODEL, AGENT_HEADER)
 # Older releases accept a narrower range of values for these parameters.
@@ -84,7 +84,7 @@ class ForwardedRequest(Payload, frozen=True):
     tenant: str
     body: bytes
     waited_ms: Annotated[int, Meta(ge=0, le=MAX_DEADLINE_MS)] = 0
-    record: bool = False  # If true, the entry node may attach journal records to the response parts.
+    record: bool = False  # If true, the serving node may attach failover journal records to the response parts.
     resume: bool = False  # If true, the next message is a `Journal` to resume from.
     progress: bool = False  # If true, the entry node may interleave `PrefillUpdate` messages.
 
@@ -94,7 +94,7 @@ class _Start(Payload, frozen=True):
 
     status: Annotated[int, Meta(ge=200, le=599)]
     headers: Annotated[tuple[tuple[_HeaderText, _HeaderText], ...], Meta(max_length=32)]
-    recorded: bool = False  # This is true if the entry node honoured ``record`` and ``resume``.
+    recorded: bool = False  # This is true if the serving node honoured the request's ``record`` and ``resume`` flags.
 
 
 class _Whole(_Start, frozen=True, kw_only=True):
@@ -110,7 +110,7 @@ class _Part(Payload, frozen=True):
     SPARSE = ("notes",)
 
     body: bytes
-    notes: Count = 0  # This many bytes at the start of the body are journal records.
+    notes: Count = 0  # This many bytes at the start of the body are failover journal records.
 
 
 class RequestForwarder:
@@ -312,8 +312,8 @@ def _present(member: Member) -> bool:
 def _trusted(member: Member, ours: str) -> bool:
     """Return whether requests may be forwarded to this member.
 
-    An entry node prefers its own layers, so they must be verified. This node can verify only the layers of its own
-    model.
+    A node that receives a request prefers its own layers, so their outputs must have been verified. This node can do
+    that verification only for the model that it serves itself, whose digest is ``ours``.
     """
     return member.advert.offer.layers is None or member.proven(judged=member.advert.offer.digest == ours)
 

@@ -38,7 +38,7 @@ class ProgressSender:
         self._reported: set[ReadPrompt] = set()
 
     async def run(self) -> None:
-        """Send the changes until cancelled."""
+        """Send progress updates periodically until cancelled."""
         while True:
             await trio.sleep(REPORT_INTERVAL_S)
             self.send()

@@ -28,8 +28,11 @@ from meshd.errors import BadFrame, Busy, NotReady
 from meshd.links.codec import Count, Packed, pack, unpack_untrusted
 from meshd.vocabulary import SessionId
 
-MAX_JOURNAL_BYTES: Final = 8 << 20  # This fits about 100,000 tokens, or 20,000 with 20 top logprobs each.
-JOURNAL_BUDGET_BYTES: Final = 4 * MAX_JOURNAL_BYTES  # All streams that a node forwards share this budget.
+# This is the size limit of one stream's failover journal. It fits about 100,000 tokens, or 20,000 with 20 top logprobs
+# each.
+MAX_JOURNAL_BYTES: Final = 8 << 20
+# The journals of all streams that a node forwards share this much memory.
+JOURNAL_BUDGET_BYTES: Final = 4 * MAX_JOURNAL_BYTES
 
 _Generate = Callable[[GenerationRequest], AbstractAsyncContextManager[Events]]
 
@@ -118,7 +121,11 @@ class _Recorded:
 
 
 class Recorder:
-    """Replays a journal on the entry that runs a forwarded request, then records the new events. Raises BadFrame."""
+    """Records the events of a forwarded request for failover, on the node that runs the request.
+
+    If the request resumes an interrupted response, the events in ``journal`` are replayed first. Raises BadFrame for a
+    malformed journal.
+    """
 
     def __init__(self, journal: Journal) -> None:
         self._past = _answers_untrusted(journal)
@@ -169,12 +176,12 @@ class Recorder:
         return True
 
     def check_replayed(self) -> None:
-        """Raise NotReady unless the replay gave exactly what the client has."""
+        """Raise NotReady unless the replay reproduced exactly the output that the client has already received."""
         if self._parts_left or self._checksum != self._wanted:
             raise NotReady("the next node formats the response differently, so it cannot continue it")
 
     def take_notes(self) -> bytes:
-        """Return what was recorded since the last call."""
+        """Serialise and return the journal records that were added since the last call."""
         notes = pack(self._new) if self._new else b""
         self._new.clear()
         return notes

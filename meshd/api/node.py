@@ -39,11 +39,14 @@ class OnDemand(Protocol):
         ...
 
     def shown_names(self, names: Sequence[str]) -> dict[str, str]:
-        """Map each model name to the name that apps see: the short name that a user typed, else the full name."""
+        """Map each model name to its display name, which is the short name that a user typed or else the full name."""
         ...
 
     def hub_names(self, names: Sequence[str]) -> dict[str, str]:
-        """Map model names to the form with the Hugging Face host, if the user typed them so. Ollama's lists use that form."""
+        """Map model names to their display names in Ollama's model lists.
+
+        A display name includes the Hugging Face host if the user originally typed it that way.
+        """
         ...
 
     async def preset(self, model: str, digest: str) -> Preset:
@@ -59,9 +62,9 @@ class OnDemand(Protocol):
         ...
 
     def served_name(self, name: str) -> str | None:
-        """Return the name under which the weights of a listed or pulled model are served; None if no node serves them.
+        """Return the name under which a model's weights are being served, or None if no node serves them.
 
-        Any other ``name`` is returned as it is.
+        A ``name`` that is neither on the model list nor downloaded is returned unchanged.
         """
         ...
 
@@ -70,7 +73,10 @@ class OnDemand(Protocol):
         ...
 
     async def until_known(self, name: str) -> None:
-        """Wait until a starting node knows whether the model exists and what it supports. "" means the default model."""
+        """Wait until a starting node knows whether the model exists and what it supports.
+
+        An empty ``name`` selects the default model.
+        """
         ...
 
     async def until_reloaded(self, name: str, deadline_s: float | None) -> None:
@@ -87,7 +93,7 @@ class OnDemand(Protocol):
 
 
 class RequestWait(Protocol):
-    """Lets a request wait while no node can take it yet."""
+    """Lets a request wait until a node is ready to serve it."""
 
     async def wait_for_change(self, meant: str, local: HostedModel | None, left_s: float | None) -> bool:
         """Wait until a retry is worthwhile. Return False immediately if no node is about to become available.
@@ -100,7 +106,7 @@ class RequestWait(Protocol):
 
 
 class ApiNode(Protocol):
-    """The node as the API sees it; `node.status.ThisNode` implements it."""
+    """The interface through which the HTTP API accesses its node. `node.status.ThisNode` implements it."""
 
     events: EventLog
     metrics: Callable[[], Response]  # This function returns the response to a Prometheus scrape.

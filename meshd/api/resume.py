@@ -1,4 +1,4 @@
-"""Continues a forwarded request on the forwarding node, after every other entry has been lost."""
+"""Resumes a forwarded request on the forwarding node itself, after all other nodes that could serve it have failed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from meshd.errors import NotReady
 
 
 class EntriesLost(NotReady):
-    """No entry finished a forwarded request. ``journal`` covers what the client has received."""
+    """Raised when no other node could finish a forwarded request.
+
+    ``journal`` records the part of the response that the client has already received.
+    """
 
     def __init__(self, message: str, journal: Journal) -> None:
         super().__init__(message)

@@ -1,6 +1,7 @@
-"""``POST /embed``, ``/forward``, ``/lm-head``: stateless access to this node's layers for tools, one tensor in and one out.
+"""``POST /embed``, ``/forward`` and ``/lm-head``, which let external tools run this node's layers statelessly.
 
-This module implements the safetensors body format and validates input against the held layers. The engine computes.
+Each route takes one tensor and returns one tensor. This module implements the safetensors body format and validates the
+input against the loaded layers. The inference engine does the computation.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ DIMENSIONS_CAP: Final = 4
 
 ITEM_BYTES: Final[Mapping[str, int]] = {"BF16": 2, "F16": 2, "F32": 4, "I32": 4, "I64": 8, "U8": 1}
 
+# This maps meshd's dtype names to the safetensors element type of the hidden states.
 _RESIDUAL: Final[Mapping[str, str]] = {
     **dict.fromkeys(("bf16", "bfloat16"), "BF16"),
     **dict.fromkeys(("fp16", "float16", "f16"), "F16"),
@@ -41,9 +43,10 @@ _RESIDUAL: Final[Mapping[str, str]] = {
     "hash": "U8",
 }
 
+# This maps each float type to its `array` type code and exponent bit mask, which are used to detect NaN and infinity.
 _EXPONENT: Final = {"BF16": ("H", 0x7F80), "F16": ("H", 0x7C00), "F32": ("I", 0x7F800000)}
 CHUNK_BYTES: Final = 256 * 1024
-"""Chunk size for conversions and checks, so that callers can yield to the event loop."""
+"""Tensors are converted and checked in chunks of this size, so that the event loop can run in between."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +151,7 @@ def from_f32(data: bytes, dtype: str) -> bytes:
 
 # --- endpoints --------------------------------------------------------------------------------------------------------
 
+# This is the size limit of a tensor request's body.
 BODY_BYTES = 64 << 20
 
 _BINARY = (("Content-Type", "application/octet-stream"),)
@@ -163,7 +167,7 @@ class _Rows:
 
 
 async def embed(engine: Engine | None, request: Request) -> Response:
-    """Embed token ids: return the residual that enters layer 0."""
+    """Handle ``POST /embed``, which converts token ids to the hidden states that layer 0 receives."""
     held = _held(engine)
     _need(held, LayerRange(0, 1))
     rows = _ids(_only(request.body, "tokens"), held)
@@ -172,7 +176,7 @@ async def embed(engine: Engine | None, request: Request) -> Response:
 
 
 async def forward(engine: Engine | None, request: Request) -> Response:
-    """Run the layers in ``X-Layer-Range`` (default: all held layers)."""
+    """Handle ``POST /forward``, which runs the layers in ``X-Layer-Range``, or by default all of this node's layers."""
     held = _held(engine)
     layers = _layer_range(request.headers.get("x-layer-range"), held)
     tensors = decode_untrusted(request.body)
@@ -188,7 +192,7 @@ async def forward(engine: Engine | None, request: Request) -> Response:
 
 
 async def lm_head(engine: Engine | None, request: Request) -> Response:
-    """Return float32 logits for the last layer's residual."""
+    """Handle ``POST /lm-head``, which converts the last layer's hidden states to float32 logits."""
     held = _held(engine)
     spec = held.info.spec
     _need(held, LayerRange(spec.num_layers - 1, spec.num_layers))

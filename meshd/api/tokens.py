@@ -9,8 +9,8 @@ from meshd.api.parsing.body import EntryModel, chat_prompt
 from meshd.errors import CallerError
 from meshd.hosting.hosted_model import HostedModel
 
-# /detokenize accepts up to this many context lengths. The tokenizer runs one job at a time, so more would stall other
-# requests.
+# /detokenize accepts at most this multiple of the context length in tokens. The tokenizer runs one job at a time, so
+# more would stall other requests.
 _MAX_CONTEXT_MULTIPLE = 8
 
 

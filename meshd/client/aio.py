@@ -60,7 +60,7 @@ class AsyncClient:
         return await self._call("GET", path, None, document)
 
     async def text(self, path: str) -> str:
-        """Return the body at ``path`` as text (``/metrics``)."""
+        """GET ``path`` and return the response body as text, for routes such as ``/metrics``."""
         return await self._call("GET", path, None, text)
 
     async def post(self, path: str, body: Mapping[str, Any] | None = None) -> Any:

@@ -24,17 +24,23 @@ from meshd.status.shapes import event_misfit
 # The client fails over after this much silence. A healthy entry node sends four heartbeats per second when asked.
 SILENCE_S: Final = 1.0
 PATIENCE_S: Final = 15.0  # The client gives up after this long without progress, which outlasts a brief network outage.
+# This is the timeout for connecting to a node.
 CONNECT_S: Final = 3.0
 # The silence timeout grows by this fraction for each lost node, because failover does not help if all nodes are slow.
 LONGER: Final = 0.5
 AWAKE_S: Final = 1.0  # This is the timeout for a health check of another entry node.
-FRESH_S: Final = 1.0  # An error from an entry node is considered stale after this long.
+# Before giving up, the client retries the node with the most informative error if that error is older than this.
+FRESH_S: Final = 1.0
 LATE_S: Final = 0.5  # Wait this long past the deadline, so that the node's own timeout error can arrive.
 PAUSE_S: Final = 0.05  # Wait this long before retrying once all entry nodes have failed.
 FULL_S: Final = 1.0  # This is the maximum backoff while all entry nodes are at capacity.
+# This request header asks the node to send frequent heartbeats.
 _BEAT: Final = {"X-Mesh-Beat": "1"}
+# A node returns this HTTP status when it is at capacity.
 _FULL: Final = 429
+# A node returns this HTTP status when a request times out.
 _TOO_LATE: Final = 504
+# These fields of a final response are copied to the assistant message in the chat history.
 _MESSAGE_PARTS: Final = ("reasoning_content", "tool_calls")
 
 
@@ -85,10 +91,11 @@ class Pause:
 
 @dataclass(frozen=True, slots=True)
 class Patience:
-    """A stream's timeouts.
+    """The timeouts of a streamed response.
 
-    ``silence_s`` applies if there is another entry to fail over to, otherwise ``timeout_s``. The stream gives up after
-    ``patience_s`` of failures without progress. Progress is a new token, or an entry working for longer than ``patience_s``.
+    A silent node is abandoned after ``silence_s`` if there is another node to fail over to, and otherwise after
+    ``timeout_s``. The stream gives up after ``patience_s`` of failures without progress. Progress means that a new
+    token arrived, or that a node worked for longer than ``patience_s`` before it failed.
     """
 
     timeout_s: float = 60.0
@@ -98,7 +105,7 @@ class Patience:
 
 @dataclass(slots=True)
 class _Progress:
-    """The state needed to resume on another entry."""
+    """The part of a response received so far, which is needed to resume it on another node."""
 
     seed: int | None = None
     digest: str | None = None
@@ -164,7 +171,7 @@ class Answer:
         return piece
 
     def refused(self, status: int, body: bytes, now: float) -> None:
-        """Handle a status other than 200."""
+        """Handle an HTTP response whose status is not 200."""
         try:
             document(self._url, status, body)
         except RequestFailed as error:
@@ -173,13 +180,13 @@ class Answer:
             self.lost(f"HTTP {status}: is this meshd?", now)
 
     def lost(self, why: str, now: float) -> None:
-        """Handle an entry that is unreachable, silent or disconnected mid-stream."""
+        """Handle a node that is unreachable, has gone silent or has disconnected mid-stream."""
         if (left_ms := self._left_ms(now)) is not None and left_ms <= 0:
             why += f" when the request's deadline of {self._request['deadline_ms']} ms expired"
         self._problem(unreachable(self._url, why), now)
 
     def awake(self, url: str | None) -> None:
-        """Select the winner of the `Race`, or the next entry in turn if None."""
+        """Switch to the node at ``url``, which passed the health check first, or to the next node if ``url`` is None."""
         urls = [self._entries.urls[i] for i in self._racing]
         self._at = self._racing[urls.index(url) if url is not None else 0]
 
@@ -206,7 +213,7 @@ class Answer:
         return Post(self._url + "/chain", body, headers, self._in_time(connect_s, now), self._in_time(read_s, now))
 
     def _left_ms(self, now: float) -> int | None:
-        """Return the time left until the caller's deadline, which spans all entries."""
+        """Return the milliseconds until the caller's deadline, if there is one. Failovers do not extend the deadline."""
         whole = self._request.get("deadline_ms")
         return None if whole is None else int(whole - (now - self._began) * 1000)
 
@@ -270,7 +277,10 @@ class Answer:
         return reached[0] if reached and all(map(_may_be_older, reached)) and not self._progress.begun else None
 
     def _all_full(self) -> bool:
-        """Return whether all reachable entries are full. Many clients retrying 20 times a second would slow them down."""
+        """Return whether all reachable nodes are at capacity.
+
+        The client then backs off, because many clients retrying 20 times a second would slow the nodes down.
+        """
         statuses = {error.http_status for error, _ in self._tried.values() if isinstance(error, RequestFailed)}
         return statuses == {_FULL}
 
@@ -322,7 +332,11 @@ def _may_be_older(problem: MeshdError) -> bool:
 
 
 def _worth(problem: MeshdError) -> int:
-    """Rank how informative an error is: 2 for a room error, 1 if not ready, 0 if unreachable or not meshd."""
+    """Rank an error by how informative it is.
+
+    The rank is 0 if the server was unreachable or is not meshd, 1 if the node was not ready, and 2 for any other error
+    response.
+    """
     if not isinstance(problem, RequestFailed) or isinstance(problem, NotMeshd):
         return 0
     return 1 if problem.error.get("code") == NotReady.code else 2

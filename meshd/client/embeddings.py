@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+# One embedding request carries at most this many texts.
 TEXTS_AT_ONCE: Final = 128
 
 

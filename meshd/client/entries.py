@@ -43,12 +43,12 @@ class RequestFailed(MeshdError):
 
     @property
     def final(self) -> bool:
-        """Whether every other entry would return the same error."""
+        """Whether a retry is pointless, because every other node would return the same error."""
         return self.http_status not in _ELSEWHERE
 
 
 class NotMeshd(RequestFailed):
-    """The response is another program's, or was corrupted. ``what`` describes what ``url`` returned."""
+    """Raised for a response that is corrupt or does not come from meshd. ``what`` describes what ``url`` returned."""
 
     def __init__(self, url: str, status: int, what: str) -> None:
         super().__init__(status, {"message": f"{url}: HTTP {status}, {what}: is this meshd?"})
@@ -66,12 +66,12 @@ class NoEntry(PeerError):
 
 
 def base_of(url: str) -> str:
-    """Return an entry's base URL: ``http://n1:8090/v1/`` becomes ``http://n1:8090``."""
+    """Return a node's base URL. For example, ``http://n1:8090/v1/`` becomes ``http://n1:8090``."""
     return _BEHIND.sub("", url.strip(), count=1)
 
 
 def unreachable(url: str, why: str) -> NoEntry:
-    """Build the error for an unreachable entry, with a hint."""
+    """Build the error for an unreachable node, with a hint about the likely cause."""
     parts = urlsplit(url)
     cure = "is a node running there? (`meshd run MODEL`, or --url)"
     if "CERTIFICATE_VERIFY_FAILED" in why:
@@ -105,12 +105,12 @@ class Entries:
         self.first = self.urls.index(base_of(url))
 
     def after(self, at: int) -> list[int]:
-        """Return the other entries' indexes in round-robin order."""
+        """Return the indexes of the other nodes in round-robin order, starting after the index ``at``."""
         return [i % len(self.urls) for i in range(at + 1, at + len(self.urls))]
 
 
 class Call(Generic[Read]):
-    """One non-streaming HTTP request, tried on each entry until it succeeds or gets a final error."""
+    """One non-streaming HTTP request, which is tried on each node until it succeeds or gets a non-retryable error."""
 
     def __init__(self, entries: Entries, path: str, read: Callable[[str, int, bytes], Read]) -> None:
         self._entries, self._path, self._read = entries, path, read
@@ -127,7 +127,7 @@ class Call(Generic[Read]):
                 return
 
     def answered(self, status: int, body: bytes) -> None:
-        """Record the entry's response."""
+        """Record the current node's HTTP response."""
         try:
             self._found = [self._read(self._url, status, body)]
             self._entries.first = self._at
@@ -135,11 +135,11 @@ class Call(Generic[Read]):
             self._problem = error
 
     def lost(self, why: str) -> None:
-        """Record that the entry did not respond."""
+        """Record that the current node did not respond."""
         self._problem = unreachable(self._entries.urls[self._at], why)
 
     def result(self) -> Read:
-        """Return the result, or raise the last entry's error."""
+        """Return the parsed response, or raise the error from the last node that was tried."""
         if self._found:
             return self._found[0]
         raise self._problem

@@ -41,7 +41,8 @@ class HttpsNegotiator:
 
     def __init__(self, key: str | None, urls: Sequence[str] = ()) -> None:
         self._key = key
-        # Without an API key, nodes cannot be verified, so only the failover URLs are restricted to the current network.
+        # Without an API key, the client cannot verify nodes. Only its failover URLs, and not the first URL, are then
+        # refused after a network change.
         self._policy = KeyPolicy(urls if key else urls[1:])
         self._speaks_https: dict[bytes, bool] = {}
         self._proven: dict[bytes, ssl.SSLContext] = {}
@@ -160,7 +161,7 @@ def _key_refusal() -> httpx.Response:
 
 
 def _key_of_this_device() -> str | None:
-    from meshd.config import default_state_dir  # noqa: PLC0415 - few clients come here
+    from meshd.config import default_state_dir  # noqa: PLC0415 - Few clients need these imports.
     from meshd.links.identity import mesh_key  # noqa: PLC0415
 
     with suppress(MeshdError, RuntimeError):  # Without a local key, the original certificate error is reported.
@@ -174,13 +175,16 @@ def _key_of_this_device() -> str | None:
 
 @functools.cache
 def _public() -> ssl.SSLContext:
-    """Return httpx's default context, made once: loading the certificates costs more than a short request."""
+    """Return httpx's default TLS context. It is cached, because loading the CA certificates costs more than a short request."""
     return httpx.create_ssl_context(trust_env=False)
 
 
 @functools.cache
 def _unchecked() -> ssl.SSLContext:
-    """Return a TLS context without verification. Challenges hold no secret, and their responses carry a proof."""
+    """Return a TLS context that does not verify certificates.
+
+    It is used only for API key challenges, which contain no secret and whose responses are authenticated separately.
+    """
     return httpx.create_ssl_context(verify=False)
 
 

@@ -20,7 +20,11 @@ from meshd.vocabulary import Endpoint
 
 
 class KeyPolicy:
-    """Remembers which addresses have sent a proof, and the network on which the client was given ``urls``."""
+    """Decides whether a request may be sent over plain HTTP.
+
+    It remembers which servers have proved that they know the API key, and which local addresses this device had when
+    the client was created.
+    """
 
     def __init__(self, urls: Sequence[str]) -> None:
         plain = (url for url in map(httpx.URL, urls) if url.scheme == "http")
@@ -28,7 +32,10 @@ class KeyPolicy:
         self._proven: set[bytes] = set()
 
     def refusal(self, url: httpx.URL, *, is_proven: bool) -> str:
-        """Record the result of a challenge. Return why the request must not be sent, or "" if it may."""
+        """Record whether the server at ``url`` proved that it knows the API key.
+
+        Returns the reason why the request must not be sent, or an empty string if it may be sent.
+        """
         if is_proven:
             self._proven.add(url.netloc)
             return ""
@@ -41,7 +48,10 @@ class KeyPolicy:
 
 
 def _source_addresses(host: str) -> set[str]:
-    """Return the addresses from which this device may reach ``host``; none without a route. No packet is sent."""
+    """Return the local IP addresses from which this device may reach ``host``, without sending a packet.
+
+    The set is empty if there is no route to the host.
+    """
     if Endpoint(host, 0).is_loopback:
         return {host}
     try:
@@ -51,7 +61,8 @@ def _source_addresses(host: str) -> set[str]:
             probe.connect(address)
             return {probe.getsockname()[0]}
     except socket.gaierror:
-        return _own_ipv4_addresses()  # Resolving a name would block the asynchronous client.
+        # For a host name, return all local addresses, because a DNS lookup would block the async client.
+        return _own_ipv4_addresses()
     except OSError:
         return set()
 

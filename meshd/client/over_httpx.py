@@ -23,7 +23,7 @@ def entries_of(urls: Sequence[str] | str) -> Entries:
 
 
 def not_an_address(url: str) -> str:
-    """Return an error naming a malformed URL, or "". The host name need not resolve."""
+    """Return an error message if ``url`` is malformed, or else an empty string. The host name is not resolved."""
     try:
         found = httpx.URL(url)
         found.host.encode("idna")  # The resolver would raise UnicodeError for an empty or overlong label.
@@ -39,7 +39,10 @@ def is_sendable(key: str) -> bool:
 
 
 def settings(key: str | None, timeout_s: float) -> dict[str, Any]:
-    """Return arguments for httpx.Client and httpx.AsyncClient. Raises Unauthorized for a malformed key, without showing it."""
+    """Return the constructor arguments for httpx.Client and httpx.AsyncClient.
+
+    Raises Unauthorized for a malformed API key. The error message does not include the key.
+    """
     if key and not is_sendable(key):
         raise Unauthorized("the key contains a space, a line break or another invalid character")
     headers = {"Authorization": _credentials(key)} if key else {}
@@ -53,7 +56,7 @@ def _credentials(key: str) -> str:
 
 
 def sent(post: Post) -> dict[str, Any]:
-    """Return arguments for httpx's ``stream``."""
+    """Convert a `Post` action to keyword arguments for httpx's ``stream`` method."""
     timeout = httpx.Timeout(post.read_s, connect=post.connect_s)
     return {"method": "POST", "url": post.url, "json": post.body, "headers": post.headers, "timeout": timeout}
 
@@ -66,5 +69,5 @@ def timeout_of(body: Mapping[str, Any] | None, timeout_s: float) -> httpx.Timeou
 
 
 def why(error: httpx.RequestError) -> str:
-    """Describe an httpx error for `unreachable`."""
+    """Return a short description of an httpx error, for use in the message about an unreachable node."""
     return "timed out" if isinstance(error, httpx.TimeoutException) else str(error).rstrip(".") or type(error).__name__

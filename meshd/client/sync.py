@@ -57,7 +57,7 @@ class Client:
         return self._call("GET", path, None, document)
 
     def text(self, path: str) -> str:
-        """Return the body at ``path`` as text (``/metrics``)."""
+        """GET ``path`` and return the response body as text, for routes such as ``/metrics``."""
         return self._call("GET", path, None, text)
 
     def post(self, path: str, body: Mapping[str, Any] | None = None) -> Any:

@@ -18,6 +18,7 @@ from meshd.vocabulary import Endpoint, NodeId
 
 # Uptimes closer than this count as equal. The value exceeds handshake latency, but is less than a node's startup time.
 SIMULTANEOUS_START_S: Final = 0.5
+# /status reports an identity conflict for this long.
 WARNING_DURATION_S: Final = 300.0
 
 
@@ -38,7 +39,7 @@ def keeps_identity_untrusted(hello: Mapping[str, Any], identity: Identity, age_s
 
 
 class CloneWatch:
-    """Logs each device that gave up its identity to another one."""
+    """Logs a warning when a device takes a new node id because a clone of its disk was using the same id."""
 
     def __init__(self, log: EventLog, wall_clock: Callable[[], float] = time.time) -> None:
         self._log = log
@@ -70,7 +71,7 @@ class CloneWatch:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """The latest conflict of each identity, for ``/status``."""
+        """The warnings for ``/status``: the latest recent conflict for each duplicated node id."""
         since = self._wall_clock() - WARNING_DURATION_S
         latest = {e["node"]: e for e in self._log.recent if e["ev"] == "conflict" and e["t"] > since}
         return tuple(f"{event['name']}: {event['text']}" for event in latest.values())

@@ -28,7 +28,8 @@ from meshd.vocabulary import NodeId, NodeStatus
 
 COMMAND_TIMEOUT_S: Final = 5.0
 _REACHABLE_STATES: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
-# Several early releases report this version. The first of them would mistake a command for an inference step.
+# No commands are sent to nodes with this version. Several early releases report it, and the first of them would mistake
+# a command for an inference step.
 _LEGACY_VERSION: Final = "0.1.0"
 
 OrderKind = Literal[DeviceAction, "block"]
@@ -120,7 +121,7 @@ class DeviceControl:
     # --- executing commands -------------------------------------------------------------------------------------------
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """Serve a ``device.*`` stream."""
+        """Execute a device command from a peer, and acknowledge it."""
         order = DeviceOrder.read_untrusted(message)
         if (order.node == self._roster.self_id) == (order.action == "block"):
             raise BadFrame(f"the order to {order.action} names the wrong node")

@@ -14,9 +14,11 @@ from meshd.models.storage.downloads import describe
 from meshd.models.storage.store import ModelStore
 from meshd.system.full_disk import has_no_space
 
+# The disks are checked at this interval.
 POLL_S: Final = 2.0
 DISK_TIMEOUT_S: Final = 10.0
-# Smaller changes in free space are not published, because each update makes every node recompute its forecasts.
+# A change in free disk space is published only if it exceeds this fraction, because each update makes every node
+# recompute its forecasts.
 _MIN_RELATIVE_CHANGE: Final = 0.01
 
 
@@ -26,7 +28,8 @@ class DiskWatch:
     def __init__(self, store: ModelStore, state: Path) -> None:
         self._store = store
         self._state = state
-        self._reader = trio.CapacityLimiter(1)  # A stalled disk must not exhaust the shared thread pool.
+        # Disk checks use their own thread limit, so that a stalled disk cannot exhaust the shared thread pool.
+        self._reader = trio.CapacityLimiter(1)
         self.warnings: list[str] = []
         self.free_mb: int | None = None  # This value is published as `Health.disk_free_mb`.
 

@@ -54,7 +54,10 @@ class JamDetector:
         return self.jammed
 
     def causes(self, health: Health, loop_lag_s: float) -> list[str]:
-        """Return the causes beyond their limit. The stricter limit applies while jammed."""
+        """Return the names of the overload causes, such as memory or heat, that are past their threshold.
+
+        While the device is already overloaded (jammed), the stricter thresholds for leaving that state apply.
+        """
         i = 1 if self.jammed else 0
         limits = self._limits
         causes = {
@@ -71,6 +74,7 @@ class JamDetector:
 
 # --- sampling ---------------------------------------------------------------------------------------------------------
 
+# The device's health is sampled at this interval.
 PERIOD_S: Final = 1.5
 
 _log = logging.getLogger(__name__)
@@ -105,7 +109,10 @@ class HealthSampler:
 
 
 def sample() -> Health:
-    """Read the sensors. Runs in a thread, as some take milliseconds. Raises OSError if memory cannot be read."""
+    """Read the device's memory, load, battery and temperature. Raises OSError if the memory usage cannot be read.
+
+    This runs in a thread, because some sensors take milliseconds to read.
+    """
     memory = device.memory()
     battery_pct, on_ac = device.battery()
     return Health(
@@ -140,7 +147,7 @@ class Draining:
         self._ordered = self.sleeping = False
         self._battery = ""
         self._low = False
-        self._against = 0  # This counts the consecutive samples that contradict `_low`.
+        self._against = 0  # This counts the consecutive battery samples that contradict the current low-battery state.
 
     @property
     def reason(self) -> str:

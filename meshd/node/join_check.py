@@ -1,8 +1,10 @@
-"""Join diagnostics: rejects an HTTP port given to ``--join``, and logs what was tried if no peer is found.
+"""Diagnoses failures to join a cluster: rejects an HTTP port in ``--join``, and logs what was tried if no peer is
+found.
 
-People often paste the HTTP port, where a join would wait forever. The default one is rejected when the flag is parsed. Other
-ports need a test request. It follows `HTTP_PROBE_DELAY_S` without any peer, so a working join costs nothing. Silence is not a
-failure: the first node of a room may name nodes that start later.
+Users often give the HTTP port instead of the mesh port, and the join would then wait forever. The default HTTP port is
+rejected when the flag is parsed. Other ports are tested with an HTTP request, but only after `HTTP_PROBE_DELAY_S`
+without any peer, so a successful join costs nothing. An address that does not respond is not an error, because the
+first node may list nodes that start later.
 """
 
 from __future__ import annotations
@@ -18,10 +20,12 @@ from meshd.errors import MeshdError, UsageError
 from meshd.links.handshake import ClosedWithoutKey, NoPlainLink
 from meshd.vocabulary import MESH_PORT, Endpoint
 
+# If no peer has responded after this long, each --join address is tested to see whether it is an HTTP port.
 HTTP_PROBE_DELAY_S: Final = 1.0
 HTTP_PROBE_TIMEOUT_S: Final = 2.0
 JOIN_WARNING_DELAY_S: Final = 5.0
 DISCOVERY_WARNING_DELAY_S: Final = 15.0
+# Reading the response to that test stops after this many bytes.
 MAX_BYTES: Final = 64 * 1024
 _FIREWALL_HINTS: Final = {
     "Darwin": " (macOS must allow it: System Settings > Privacy & Security > Local Network)",
@@ -56,15 +60,15 @@ class JoinCheck:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """The warnings to show until a peer answers."""
+        """The warnings about failed joins or discovery, which are shown until a peer responds."""
         if self._heard():
             return ()
         return tuple(text for text in (self._silence() if self._silent else "", self._searched) if text)
 
     async def run(self) -> None:
-        """Try the addresses of ``--join``, and survey multicast if no peer answers.
+        """Test the ``--join`` addresses, and diagnose mDNS discovery if no peer responds.
 
-        Raises UsageError naming the mesh port where an HTTP port was given.
+        If an address is an HTTP port, raise a UsageError that names the correct mesh port.
         """
         alone_at = trio.current_time() + DISCOVERY_WARNING_DELAY_S
         if self._endpoints:
@@ -139,7 +143,7 @@ def mesh_port_untrusted(answer: bytes) -> int | None:
 
 
 async def _ask(endpoint: Endpoint) -> bytes:
-    """Return the raw response to ``GET /status``; b"" if none arrives in time."""
+    """Return the raw HTTP response to ``GET /status``, or empty bytes if none arrives in time."""
     got = b""
     with trio.move_on_after(HTTP_PROBE_TIMEOUT_S):
         try:

@@ -48,13 +48,17 @@ from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange, NodeId, stored_name
 
+# Requests to a storage node use this message type on peer links.
 KIND: Final = "keep.request"
 QUERY_TIMEOUT_S: Final = 20.0  # This timeout applies to queries for a storage node's state.
 WORK_TIMEOUT_S: Final = 300.0  # Other requests get a long timeout, because an SD card may take minutes to flush.
 LEASE_S: Final = 30.0  # A download stays locked against other devices for this long after its last request.
+# At most this many jobs may record models' reference outputs (qspecs) at the same time.
 _MAX_RECORDINGS: Final = 4
-_HASH_PROGRESS_FRACTION: Final = 0.1  # Hash verification accounts for this fraction of a recording job's progress.
-# Several early releases report this version. The first of them would mistake these requests for inference steps.
+# Hash verification accounts for this fraction of the progress of a job that records reference outputs.
+_HASH_PROGRESS_FRACTION: Final = 0.1
+# No storage requests are sent to nodes with this version. Several early releases report it, and the first of them would
+# mistake the requests for inference steps.
 _LEGACY_VERSION: Final = "0.1.0"
 _TOO_OLD: Final = "it runs an older meshd; `meshd upgrade` changes that"
 
@@ -71,10 +75,10 @@ class _QspecRecordingJob:
 
 
 class KeeperService:
-    """Stores this node's shard of a distributed download, and records its part of the qspec.
+    """Stores this node's shard of a distributed download, and records the reference outputs (qspec) of its layers.
 
-    Recordings run in ``nursery``. ``capacity_mb`` is this device's memory for weights and KV cache. ``enlist`` adds a
-    name and digest to the model list. ``delete_downloads`` is called when a peer deletes a model, and decides which
+    Recording jobs run in ``nursery``. ``capacity_mb`` is this device's memory for weights and KV cache. ``enlist`` adds
+    a name and digest to the model list. ``delete_downloads`` is called when a peer deletes a model, and decides which
     files to remove.
     """
 
@@ -102,7 +106,8 @@ class KeeperService:
         self._disk = trio.Lock()  # This lock prevents a retried request from overtaking the original.
         # This dict maps each model version to the downloading node and its lease's expiry.
         self._leases: dict[str, tuple[NodeId, float]] = {}
-        self._turns: dict[str, _QspecRecordingJob] = {}  # Recording jobs are indexed by model version.
+        # This maps each model version to the job that records its reference outputs.
+        self._turns: dict[str, _QspecRecordingJob] = {}
 
     def delete_everywhere(self, name: str) -> None:
         """Tell all reachable peers to delete their unfinished downloads of a model."""
@@ -163,7 +168,7 @@ class KeeperService:
     # --- handling requests --------------------------------------------------------------------------------------------
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """Serve a ``keep.*`` stream."""
+        """Handle a peer's request concerning a distributed download, and send the reply."""
         answer = await self._follow(messages.request_untrusted(message.body), peer)
         with trio.move_on_after(WORK_TIMEOUT_S):
             await stream.send(Message(KIND, {}, pack(answer)))
@@ -200,7 +205,10 @@ class KeeperService:
             return messages.Evicted(refusal=error.message)
 
     def _obstacle(self, name: str, sender: NodeId) -> str:
-        """Return why this node would not serve a model, and so should not store its layers; "" if it would."""
+        """Return the reason why this node would not serve a model, or an empty string if it would.
+
+        A node should not store the layers of a model that it will not serve.
+        """
         config = self._config
         is_added_here = sender == self._roster.self_id and config.room_models is None
         is_own = any(find_model(given, [name]) for given in config.models)
@@ -254,7 +262,7 @@ class KeeperService:
     # --- recording ----------------------------------------------------------------------------------------------------
 
     async def _record(self, share: KeptShare, request: messages.RecordShare) -> TurnState:
-        """Start recording the qspec for this node's layers, or report the job's progress.
+        """Start recording the reference outputs (qspec) of this node's layers, or report the running job's progress.
 
         The job is kept until the shard changes, so a retried request gets the same result.
         """

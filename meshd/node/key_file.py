@@ -12,6 +12,7 @@ from meshd.api.http.guards import ApiKey, parse_key_file, parse_key_line
 from meshd.errors import LocalError, UsageError
 from meshd.eventlog import EventLog
 
+# The API key file is checked for changes at this interval.
 POLL_S: Final = 1.0
 
 
@@ -28,10 +29,15 @@ class KeyFileWatch:
         text = "" if path is None else _read(path)
         self.keys = tuple(parse_key_file(text, str(path)))
         self._applied: str | None = text
-        self._path = path if path is not None and path.is_file() else None  # A pipe can be read only once.
+        # Only regular files are watched, because a pipe can be read only once.
+        self._path = path if path is not None and path.is_file() else None
 
     async def run(self) -> None:
-        """Poll the file until cancelled. A change counts once two polls agree, because editors empty or rename it to save it."""
+        """Poll the API key file until cancelled.
+
+        A change is applied only after two consecutive polls agree, because editors briefly empty or rename a file while
+        saving it.
+        """
         if self._path is None:
             return
         previous = self._applied

@@ -16,7 +16,7 @@ from meshd.system.state_folder import naming_the_folder
 
 
 def require_own_key(state: Path, key: Path) -> None:
-    """Raise LocalError if the mesh key lies outside the state folder."""
+    """Raise LocalError if the mesh key is stored outside the state folder, where other nodes may also use it."""
     if key.parent.resolve() != state.resolve():
         raise LocalError(f"the setting mesh_key names {key}, which others may use too: remove that setting first")
 

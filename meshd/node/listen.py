@@ -1,4 +1,7 @@
-"""Listening sockets and HTTP access rules. Sockets are bound all or none, before anything else is built."""
+"""Binds the node's listening sockets, and builds its HTTP access rules.
+
+The sockets are bound before any other component is created. If one cannot be bound, all are closed.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +30,7 @@ from meshd.links.identity.mesh_key import KeyRing
 from meshd.system import socket_owner
 from meshd.vocabulary import Endpoint
 
+# The file with the read-only API key is checked for changes at this interval.
 READ_KEY_POLL_S: Final = 2.0
 # This environment variable passes the HTTP sockets across a restart, as an address followed by file descriptors.
 _INHERITED_SOCKETS_ENV: Final = "_MESHD_HTTP_SOCKETS"
@@ -57,7 +61,10 @@ class Sockets:
 
 @contextlib.asynccontextmanager
 async def bound(config: Config) -> AsyncIterator[Sockets]:
-    """Bind everything or nothing. Raises LocalError naming the address and the flag."""
+    """Bind the HTTP, peer link and gossip sockets.
+
+    If one fails, close the others and raise a LocalError that names the address and its command-line flag.
+    """
     if config.http is None or config.mesh is None:
         raise LocalError("no address to listen on")
     async with contextlib.AsyncExitStack() as stack:
@@ -104,7 +111,10 @@ async def _close(listeners: list[trio.SocketListener]) -> None:
 
 
 def guards_of(config: Config, ring: KeyRing | None) -> Guards:
-    """Build the API keys and allowed host names from the config and key ring. `KeyFileWatch` has the key file's keys."""
+    """Build the HTTP access rules (API keys and allowed host names) from the config and the mesh key ring.
+
+    Keys from ``--api-key-file`` are handled separately, by `KeyFileWatch`.
+    """
     keys = [ApiKey.of(key, Right.ADMIN, own=True) for key in (ring.api_keys() if ring else ())]
     open_all = config.insecure_lan and ring is None and config.api_key_file is None
     if ring is None and not open_all and not socket_owner.is_supported():

@@ -95,13 +95,13 @@ class LogLines(Packed, frozen=True):
 
 
 class LogService:
-    """Serves this node's log to members, and asks them for theirs."""
+    """Serves this node's log to its peers, and fetches their logs on request."""
 
     def __init__(self, roster: Roster, links: Links, state: Path) -> None:
         self._roster, self._links, self._path = roster, links, state / LOG_FILE
 
     async def serve(self, _peer: NodeId, message: Message, stream: Stream) -> None:
-        """Serve a ``log.*`` stream."""
+        """Reply to a peer's request for lines of this node's log."""
         found = await self._read(AskLog.read_untrusted(message))
         with trio.move_on_after(LOG_REQUEST_TIMEOUT_S):
             await stream.send(found.message())

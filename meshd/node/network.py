@@ -41,14 +41,16 @@ from meshd.node.remote.service import RemoteService
 from meshd.signals import Signal
 from meshd.vocabulary import WIRE, Advert, Capability, Endpoint, NodeId, is_compatible_wire
 
+# This file in the state folder holds the list of blocked nodes.
 BLOCKED: Final = "blocked"
+# A handshake carries at most this many of a node's addresses.
 MAX_ADDRESSES: Final = 16
 
 
 class NodeHello(Struct):
-    """The handshake message that two nodes exchange when a link opens; the pool adds the node id.
+    """The handshake message that two nodes exchange when a link opens.
 
-    ``mesh`` is where gossip reaches the sender.
+    ``mesh`` lists the addresses at which the sender receives gossip. The link pool adds the sender's node id.
     """
 
     boot: bytes
@@ -226,7 +228,10 @@ class Network:
 
 
 def hello_untrusted(head: Mapping[str, Any]) -> NodeHello:
-    """Decode a hello. Raises WrongPeer for a wire version that is too far from this one, else BadFrame."""
+    """Decode a peer's handshake message.
+
+    Raises WrongPeer if its wire protocol version is incompatible, and BadFrame if the message is malformed.
+    """
     wire = convert_untrusted(head.get("wire"), int)
     if not is_compatible_wire(wire):
         raise WrongPeer(f"wire versions {wire} and {WIRE} cannot talk to each other: upgrade the older node")
@@ -254,13 +259,14 @@ def _first_advert(
 
 
 # --- --next replicas --------------------------------------------------------------------------------------------------
-# An open link keeps each replica known and watched, and restores it within a second of its return.
+# The node keeps a link open to each --next address, so that it monitors the replica there and reconnects within a
+# second when that replica comes back. `REDIAL_S` is the delay between connection attempts.
 
 REDIAL_S: Final = 0.4
 
 
 async def keep_links(links: Links, endpoints: Sequence[Endpoint], log: EventLog) -> None:
-    """Dial each address again whenever there is no link to the node that answered there. Runs until cancelled."""
+    """Keep a link open to each of the ``endpoints``, redialling whenever one closes, until cancelled."""
     async with trio.open_nursery() as nursery:
         for endpoint in endpoints:
             nursery.start_soon(_keep, links, endpoint, log)
@@ -311,17 +317,20 @@ async def watch_block_list(links: Closable, barred: Container[NodeId], log: Even
 
 
 # --- key rotation -----------------------------------------------------------------------------------------------------
-# The mesh key is reloaded at run time, so a rotation costs members no request. `meshd key add | use | drop` rewrite the file,
-# which is polled twice a second. A damaged or missing file, or an unusable key, is logged once and retried at each poll. The
-# current keys stay in use, so a half-written file cannot stop the room.
+# The mesh key is reloaded at run time, so a rotation interrupts no request. `meshd key add | use | drop` rewrite the
+# key file, which is polled twice a second. A damaged or missing file, or an unusable key, is logged once and retried at
+# each poll. The current keys stay in use, so a half-written file cannot stop the cluster.
 
-KEY_POLL_S: Final = (
-    0.5  # Together with `PoolSettings.reauthenticate_s`, this bounds how long a dropped key still works.
-)
+# The key file is polled at this interval. Together with `PoolSettings.reauthenticate_s`, the interval bounds how long a
+# dropped key still works.
+KEY_POLL_S: Final = 0.5
 
 
 async def watch_key(path: Path, ring: KeyRing, use: Callable[[KeyRing], None], log: EventLog) -> None:
-    """Call ``use`` with each new ring, until cancelled. If ``use`` raises MeshdError, it must have changed nothing."""
+    """Watch the mesh key file until cancelled, and call ``use`` whenever its keys change.
+
+    If ``use`` raises MeshdError, it must have changed nothing.
+    """
     # This value forces a first reload, because the file may have changed since ``ring`` was read.
     seen: tuple[int, int] | None = (0, 0)
     said = ""

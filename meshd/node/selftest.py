@@ -30,15 +30,21 @@ from meshd.models.storage.store import LocalModel, StoredModel
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
 
-# A single-board computer can load and run this many bytes of weights within the time limit.
+# The self-test loads about this many bytes of weights at most, which a single-board computer can run within the time
+# limit.
 MAX_WEIGHT_BYTES: Final = 400 * MB
 _PROMPT_TOKENS: Final = 64
 _DECODE_TOKENS: Final = 8
 _CONCURRENT_SESSIONS: Final = 3  # The determinism check batches this many other sessions with the one that it compares.
+# The engine under test gets a KV cache of this size.
 _KV_BYTES: Final = 128 * MB
 _PLACEMENT_TIMEOUT_S: Final = 10.0  # This much time is reserved for the final step, which selects a device.
-_LONG_PROMPT_TOKENS: Final = 512  # Copying weights from RAM to a GPU pays off only for prompts of about this length.
+# The partial GPU offload benchmark uses a prompt of this length, because copying weights from RAM to a GPU does not pay
+# off for much shorter prompts.
+_LONG_PROMPT_TOKENS: Final = 512
+# The short prompt is used instead if the long prompt's prefill would take longer than this.
 _MAX_LONG_PREFILL_S: Final = 10.0
+# The partial GPU offload benchmark puts this fraction of the weights on the GPU.
 _GPU_WEIGHT_FRACTION: Final = 0.5
 
 
@@ -80,9 +86,9 @@ class DeviceReport:
 
 
 def layers_to_try(model: StoredModel) -> LayerRange:
-    """Return the first locally stored layers, up to `MAX_WEIGHT_BYTES` of weights but at least to the next shard boundary.
+    """Choose the layers to test from the start of the locally stored ones. Raises MeshdError.
 
-    Raises MeshdError.
+    The range is as long as fits in `MAX_WEIGHT_BYTES`, but always reaches at least the next shard boundary.
     """
     spec = model.planned_spec
     edges = spec.boundaries(model.stride)
@@ -115,7 +121,7 @@ class SelfTest:
         self.choice = ""  # This describes the device that a node with these settings would use.
 
     async def run(self) -> None:
-        """Fill the report. Each device gets an equal share of the time that is left."""
+        """Test each device and store the results in ``devices``. The remaining time is divided equally among untested devices."""
         end = trio.current_time() + self._limit_s - _PLACEMENT_TIMEOUT_S
         await self._list_gpus((end - trio.current_time()) / 4)
         for done, report in enumerate(self.devices):
@@ -221,11 +227,11 @@ def _ignore(*_: object) -> None:
 
 
 class _EngineBenchmark:
-    """Measures an engine's speed and determinism. The input is a repeated prompt from the model's qspec."""
+    """Measures an engine's speed and determinism. The input repeats a prompt from the model's reference outputs (qspec)."""
 
     def __init__(self, engine: Engine, expected: Expected) -> None:
         self._engine = engine
-        case = expected.cases(engine.info.layers, engine.info.dtype, random.Random(1))[0]  # noqa: S311 - test data
+        case = expected.cases(engine.info.layers, engine.info.dtype, random.Random(1))[0]  # noqa: S311 - This is test data.
         self._row_bytes = len(case.rows) // len(case.prompt.ids)
         self._text = case.rows * (1 + (_LONG_PROMPT_TOKENS + _DECODE_TOKENS) // len(case.prompt.ids))
         self._sessions = (SessionId(f"selftest-{number}") for number in itertools.count())

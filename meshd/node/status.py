@@ -95,7 +95,7 @@ class ModelView:
         return self._server.served.engine
 
     def seems_partitioned(self) -> bool:
-        # Look up the host on each call, because a stream may have started before the model had one.
+        # The `ModelHost` is looked up on each call, because a stream may have started before the host was created.
         host = self._slot.host if self._slot else None
         return host is not None and host.chain.seems_partitioned
 
@@ -151,7 +151,7 @@ class ThisNode:
         hosts.changed.subscribe(self._advertise)
 
     def start(self, nursery: trio.Nursery, app: App) -> None:
-        """Log that this node listens, and begin to sample its health."""
+        """Log the node's listen addresses, and start monitoring its health, its disks and its attempt to join."""
         self._announcer.listening(alone=self._network.ring is None and not self._config.insecure_lan)
         nursery.start_soon(HealthSampler(self._network.gossip.set_health, partial(self._on_health, app)).run)
         nursery.start_soon(self._check_join)
@@ -329,7 +329,7 @@ class ThisNode:
         return directory.label(directory.self_id) if directory.me else self._config.name
 
     def certificate_changed(self) -> None:
-        """Advertise this node's name in its new HTTPS certificate."""
+        """Update the node's advertisement after a certificate reload, which may have changed its HTTPS host name."""
         self._advertise()
 
     def _shown_addresses(self) -> tuple[Endpoint, Endpoint]:
@@ -370,7 +370,7 @@ class ThisNode:
 
     async def _check_join(self) -> None:
         await self._network.join_check.run()
-        self._advertise()  # A node that has still found no model is now reported as ready, as an entry-only node.
+        self._advertise()  # A node that has still found no model is now reported as ready, although it holds no layers.
 
     def _with_yield(self, health: Health) -> Health:
         return replace(health, yielding=bool(self._yielding.needs), jammed=bool(self._yielding.needs))
@@ -415,7 +415,7 @@ def _context_warnings(host: ModelHost) -> list[str]:
 
 
 def with_work(health: Health, engines: Iterable[Engine], in_flight: int) -> Health:
-    """Return ``health`` with meshd's own load added."""
+    """Return ``health`` with this node's request count, queue depth, throughput and KV cache usage filled in."""
     works = [engine.health() for engine in engines]
     return replace(
         health,
@@ -429,6 +429,7 @@ def with_work(health: Health, engines: Iterable[Engine], in_flight: int) -> Heal
 
 # --- the listening and ready lines ------------------------------------------------------------------------------------
 
+# This hint explains how to let other devices join a node that has no mesh key.
 _OPENING: Final = (
     "for others to join, run `meshd key new` here and the line that it prints there, then start each again"
 )
@@ -446,7 +447,7 @@ class Announcer:
 
     @property
     def summary(self) -> str:
-        """The models and ranges that were logged last."""
+        """The most recently announced layer range of each model, as one line of text."""
         return ", ".join(self._announced.values())
 
     def forget_all_but(self, models: Iterable[str]) -> None:
@@ -485,7 +486,7 @@ class Announcer:
         healthy = sum(member.state == "alive" for member in directory.peers)
         url, mesh = self._addresses()
         text = f"{what} {url} mesh {mesh} {healthy} healthy peer{'' if healthy == 1 else 's'}"
-        # Only the reason distinguishes an entry-only node from a serving one.
+        # If the node serves no layers, the log line explains why.
         reason = status.reason.text if layers is None else ""
         if reason:
             text += f"; {reason}"

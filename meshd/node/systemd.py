@@ -20,7 +20,7 @@ _STATUS_INTERVAL_S: Final = 5.0
 
 
 class Notifier:
-    """The socket to the service manager. A context manager that closes the socket."""
+    """Sends notifications to systemd. Use it as a context manager, so that its socket is closed."""
 
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
         self._address = _address(environ.get("NOTIFY_SOCKET", ""))
@@ -39,7 +39,7 @@ class Notifier:
             self._socket.close()
 
     def send(self, **fields: str | int) -> None:
-        """Send fields such as ``READY=1``, ``STATUS=…`` or ``STOPPING=1`` to systemd; never waits, never fails."""
+        """Send fields such as ``READY=1``, ``STATUS=…`` or ``STOPPING=1`` to systemd. This never blocks or raises."""
         self.stopping = self.stopping or "STOPPING" in fields
         if self._socket is not None:
             text = "\n".join(f"{key}={str(value)[:_MAX_STATUS_CHARS]}" for key, value in fields.items())

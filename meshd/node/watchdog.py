@@ -24,18 +24,23 @@ import trio
 from meshd import system
 from meshd.eventlog import is_writable
 
+# The watchdog thread pings the event loop at this interval.
 PING_S: Final = 1.0
 # The daemon restarts after this many missed pings. Peers fail over within seconds, so the wait only delays this node's
 # return.
 LIMIT: Final = 60
 _STACK_DUMP_TIMEOUT_S: Final = 5.0
+# The watchdog does not restart the daemon while one of these debugger modules is loaded.
 _DEBUGGERS: Final = {"bdb", "pydevd"}
 
 _log = logging.getLogger(__name__)
 
 
 class Watchdog:
-    """Watches the trio loop in which it is entered. While ``stopping``, a stuck daemon exits instead of restarting."""
+    """A context manager that restarts the daemon if the current trio event loop stops responding.
+
+    If ``stopping`` returns true, a stuck daemon exits instead.
+    """
 
     def __init__(self, stopping: Callable[[], bool], restart: Callable[[bool], Any] | None = None) -> None:
         self._stopping = stopping
@@ -70,13 +75,12 @@ class Watchdog:
 
 
 def _restart(again: bool) -> NoReturn:
-    """Log every thread's stack, then re-exec (``again``) or exit."""
+    """Log every thread's stack, then re-execute the daemon if ``again`` is true, or else exit."""
     try:
         writing = threading.Thread(target=_log_stacks, args=(again,), daemon=True)
         writing.start()
-        writing.join(
-            _STACK_DUMP_TIMEOUT_S
-        )  # The wait is limited, because a blocked stderr may be why the loop is stuck.
+        # The wait is limited, because a blocked stderr may be why the loop is stuck.
+        writing.join(_STACK_DUMP_TIMEOUT_S)
         if again:
             # The delay lets the workers notice their closed sockets, exit and free their memory.
             system.restart(after_s=2)

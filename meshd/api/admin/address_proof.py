@@ -11,7 +11,7 @@ from meshd.links.identity import key_proof
 
 
 def proof_headers(request: Request, access: Access) -> Headers:
-    """Return the response headers for a request's challenge; none if it has no challenge."""
+    """Return the headers that prove this node knows the client's API key, if the request contains a challenge."""
     if not (challenge := _challenge(request)):
         return ()
     digest = key_proof.challenger_untrusted(challenge, (key.digest for key in access.valid_keys()))

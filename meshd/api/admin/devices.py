@@ -1,4 +1,4 @@
-"""The routes that reach any device of the room from any node: ``POST /admin/device`` and ``GET /admin/logs``."""
+"""The HTTP routes that control any device in the cluster from any node: ``POST /admin/device`` and ``GET /admin/logs``."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from meshd.errors import CallerError, NotFound
 MAX_LOG_LINES: Final = 10_000
 
 DeviceAction = Literal["drain", "resume", "restart", "leave"]
+# This maps the action names in the HTTP API to the commands that are sent to the device.
 _ACTIONS: Final[dict[str, DeviceAction]] = {
     "drain": "drain",
     "resume": "resume",

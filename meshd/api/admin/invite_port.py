@@ -28,7 +28,9 @@ from meshd.links.identity.certificates import secret_file
 
 # A redeemed invite is served for this long, because the new device still has to download its inference engine.
 LINGER_S: Final = 3600.0
+# This many bytes of a new connection are inspected for the server name in its TLS ClientHello.
 _HELLO_BYTES: Final = 4096
+# A TLS handshake starts with this byte.
 _TLS_HANDSHAKE: Final = b"\x16"
 _LIMITS: Final = HttpLimits(connections=16, reserve=1)
 
@@ -53,7 +55,7 @@ class _ServedInvite:
 
 
 class InvitePort:
-    """Serves ``routes`` to the holders of invites, until ``is_withdrawn`` is true for an invite's key."""
+    """Serves the HTTP ``routes`` to invited devices. ``is_withdrawn`` reports whether an invite's key has lost access."""
 
     def __init__(self, routes: Iterable[Route], is_withdrawn: Callable[[bytes], bool] = lambda _key: False) -> None:
         self._is_withdrawn = is_withdrawn
@@ -62,7 +64,7 @@ class InvitePort:
         self._server = HttpServer(self, [], _LIMITS, tls=TlsAcceptor(self._certificate))
 
     def pin(self, key: bytes) -> str:
-        """Return the pin of an invite's certificate."""
+        """Return the hash that a joining device uses to pin the TLS certificate of the invite with this key."""
         return pin_of(certificate_of(key).der)
 
     def renew(self, open_keys: Iterable[bytes], now: float) -> bool:

@@ -45,6 +45,7 @@ from meshd.vocabulary import Endpoint
 if TYPE_CHECKING:
     from meshd.api.admin.invite_port import InvitePort
 
+# By default, an invite expires after this many seconds.
 DEFAULT_TTL_S: Final = 3600
 # Kernel compilation stops this long before an invite expires, so that the device can still redeem it.
 _REDEEM_MARGIN_S: Final = 20.0
@@ -59,6 +60,7 @@ _GUEST_RIGHTS_TEXT: Final = (
 )
 _NETWORK_OPENED_NOTICE: Final = "The room had no key. This node made one, and restarts to open itself to the network."
 _KEY_CREATED_NOTICE: Final = "The room had no key. This node made one, and restarts to use it."
+# The following messages are shown to the user who creates or redeems an invite.
 _NO_VPN: Final = "this device has no address of WireGuard or Tailscale; bring the VPN up, or invite without --vpn"
 _NOT_IN_VPN: Final = "This invite is not for the VPN, because --http names another address: start the node without it."
 _NO_COMPILER: Final = (
@@ -109,7 +111,8 @@ class InviteApi:
         self._config, self._reload = config, reload
         self.restart, self.anew = trio.Event(), False
         self.redeemed: Signal[[]] = Signal()  # This signal fires when a new device is given the mesh key.
-        self._keyless = invites.table.ring is None  # This flag does not change until the daemon restarts.
+        # This is true if the node started without a mesh key. It does not change until the daemon restarts.
+        self._keyless = invites.table.ring is None
         self._http = http
         self._https = https
         self._mesh = mesh
@@ -178,7 +181,8 @@ class InviteApi:
     # --- routes for administrators ------------------------------------------------------------------------------------
 
     async def _invite(self, request: Request, _writer: Writer) -> Response:
-        callers_key = _callers_key(request, self._table.ring)  # The key ring can change during the awaits below.
+        # The caller's key is looked up first, because the key ring can change during the awaits below.
+        callers_key = _callers_key(request, self._table.ring)
         fields = read_json(request.body.strip() or b"{}")
         # Reject unknown fields, so that a misspelled ask_only cannot produce a full-access invite.
         if unknown := sorted(fields.document.keys() - {"ask_only", "ttl_s", "vpn"}):
@@ -374,7 +378,10 @@ class InviteApi:
         return None
 
     async def _kernels(self, request: Request, _writer: Writer) -> Response:
-        """Send a kernel library to an invited device, prefixed with its `exchange.kernels_tag`. Compile it if needed."""
+        """Send a compute kernel library to an invited device, compiling it first if needed.
+
+        The response starts with an authentication tag (`exchange.kernels_tag`).
+        """
         invites = {digest.hex(): invite for digest, invite in self._table.open(self._invites.now()).items()}
         invite = invites.get(request.query.get("invite", ""))
         if invite is None or invite.key is None:
@@ -453,8 +460,8 @@ def _can_supply_all() -> bool:
 
 
 def qr_rows(text: str) -> list[str]:
-    """Return a QR code without its quiet zone; "1" is a dark module."""
-    import segno  # noqa: PLC0415 - most daemons never invite
+    """Encode ``text`` as a QR code without a border, and return one string per row, in which "1" is a dark cell."""
+    import segno  # noqa: PLC0415 - Most daemons never create an invite.
 
     return ["".join(map(str, row)) for row in segno.make_qr(text).matrix]
 

@@ -26,7 +26,9 @@ from meshd.models.names import with_tag
 from meshd.status.documents import ModelsDocument, to_json
 from meshd.vocabulary import KV_TYPES
 
-LOAD_WAIT_S: Final = 2.0  # A load request waits this long, which is enough to list a model that needs no download.
+# A load request waits at most this long before it responds. That is enough to add a model that needs no download to the
+# model list.
+LOAD_WAIT_S: Final = 2.0
 PROGRESS_INTERVAL_S: Final = 0.5
 _MAX_NAME_CHARS: Final = 500
 _STATUS: Final = {  # This table maps the phases of `meshd pull` to Ollama's status strings.
@@ -112,7 +114,8 @@ class ModelRoutes:
         await padded(writer, lambda _writer: addition.done.wait())
         if addition.error is not None:
             if not addition.ask:
-                self._editor.forget(addition)  # The error goes to the only client of this pull, so it need not be kept.
+                # The failed download is forgotten, because this client is the only one that needs to see the error.
+                self._editor.forget(addition)
             raise _for_ollama(addition.error)
         if not streams:
             return _success(addition.warnings, unread_headers(fields))
@@ -122,7 +125,8 @@ class ModelRoutes:
     async def _delete(self, request: Request, _writer: Writer) -> Response:
         fields = read_ollama_json(request.body)
         typed = _ollama_name(fields)
-        # A displayed Hugging Face name may omit the quantisation.
+        # Resolve the name as it is displayed to clients, because a displayed Hugging Face name may omit the
+        # quantisation.
         listed = self._models.hub_names(list(self._editor.known()))
         name = next((name for name, shown in listed.items() if with_tag(shown) == with_tag(typed)), typed)
         await self._editor.remove(name, delete=True)

@@ -30,14 +30,16 @@ from meshd.planning.verdict import Fits, Shortage, judge
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 
-# The Hugging Face Hub gets 5 s to respond. The rest lets a slow device start the Python subprocess.
+# This is the timeout for the search subprocess. The Hugging Face Hub gets 5 s to respond, and the rest lets a slow
+# device start Python.
 HUB_SEARCH_TIMEOUT_S: Final = 20.0
 
 
 def needs(room: Room, model: Footprint | Estimate | None) -> dict[str, int | str | None]:
-    """Return the JSON fields that say how many devices a model needs, and how many devices and MB the room lacks.
+    """Return the JSON fields that report how many devices a model needs.
 
-    See `Fits` and `TooLarge`.
+    If the model does not fit the cluster, they also report the shortfall in devices and megabytes. See `Fits` and
+    `TooLarge`.
     """
     if model is None or not room.weights_mb:
         return dict.fromkeys(("devices", "more_devices", "short_mb", "cause"))
@@ -98,7 +100,7 @@ class ModelSearch:
         return json_response({"models": models, "room_mb": room_mb, "warning": warning, "downloads": downloads})
 
     def _judged(self, hit: search.SearchHit, directory: Directory, gpu_mb: int) -> dict[str, object]:
-        """Return a search result as JSON fields, with the number of devices that its model needs. Blocking."""
+        """Return a search result as JSON fields, with the number of devices that its model needs. This call blocks."""
         model = SizedModel.found(hit, self._store)
         room = self._room(directory, gpu_mb if hit.engine == "llama" else 0, model.digest if model else "")
         room = with_own_disk(room, directory.self_id, model.local if model else None, self._store.root)

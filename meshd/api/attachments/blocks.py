@@ -19,15 +19,19 @@ from meshd.errors import CallerError
 
 # In a translated block, this field stores the block's path in the client's original request.
 _ORIGINAL_PARAM_FIELD: Final = "meshd_param"
+# The "type" field of a content block must match this pattern.
 _KIND: Final = re.compile(r"[\w.-]{1,48}", re.ASCII)
 _TEXT_KINDS: Final = ("text", "input_text", "output_text", "refusal")
 
-# These field names come from the OpenAI, Anthropic and Google APIs, MCP, LangChain and Vercel's AI SDK.
+# Content blocks store their data under the following field names in the OpenAI, Anthropic and Google APIs, MCP,
+# LangChain and Vercel's AI SDK.
 _CONTAINER_FIELDS: Final = ("source", "file", "image_url", "image", "resource", "inline_data", "inlineData")
 _FILE_FIELDS: Final = ("data", "file_data", "blob", "base64", "url", "image_url", "image", "file_url", "document_url")
 _MEDIA_TYPE_FIELDS: Final = ("media_type", "mediaType", "mime_type", "mimeType")
 _TEXT_FIELDS: Final = ("text", "refusal")
+# The text of these fields is put in the prompt before the block's content.
 _LABEL_FIELDS: Final = ("title", "filename", "source", "url", "uri", "context", "stdout", "stderr")
+# Fields that match this pattern are omitted when an unknown block is put in the prompt as JSON.
 _METADATA_FIELD: Final = re.compile(
     r"type|(.*_)?id|index|status|signature|encrypted.*|cache_control|citations|annotations|_meta"
 )
@@ -168,7 +172,7 @@ def _attachment(flat: Mapping[str, Any], kind: str, param: str) -> Attachment | 
 
 
 def _first(fields: Mapping[str, Any], names: tuple[str, ...]) -> str:
-    """Return the first non-empty string among the fields ``names``; "" if there is none."""
+    """Return the first non-empty string among the fields ``names``, or an empty string if there is none."""
     return next((value for value in map(fields.get, names) if value and isinstance(value, str)), "")
 
 

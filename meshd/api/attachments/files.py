@@ -23,11 +23,13 @@ from meshd.inference.pictures import MAX_FILE_BYTES
 
 ReadPdf = Callable[[bytes], Awaitable[PdfText]]
 
-# Some apps add the data URL prefix twice.
+# This matches the prefix of a base64 data URL. Some apps add the prefix twice.
 _DATA_URL: Final = re.compile(r"(?:\s{0,80}data:[^,]{0,200}base64 ?,){1,2}", re.IGNORECASE)
 _TEXT_URL: Final = re.compile(r"data:text/[^,]{0,200},", re.IGNORECASE)
 _URL: Final = re.compile(r"[A-Za-z][\w+.-]{0,20}:")
-_DECODE_CHUNK_CHARS: Final = 256 << 10  # Decoding a chunk of this size holds the GIL for about a millisecond.
+# Base64 is decoded in chunks of this size, each of which holds the GIL for about a millisecond.
+_DECODE_CHUNK_CHARS: Final = 256 << 10
+# This table translates URL-safe base64 to standard base64.
 _URL_SAFE: Final = bytes.maketrans(b"-_", b"+/")
 
 
@@ -80,7 +82,8 @@ def file_bytes(text: str, what: str) -> bytes:
         for at in range(header.end() if header else 0, len(text), _DECODE_CHUNK_CHARS):
             rest = unquote_to_bytes(rest + text[at : at + _DECODE_CHUNK_CHARS].encode("ascii"))
             rest = rest.translate(_URL_SAFE, b" \t\r\n=")
-            whole = max(len(rest) - 2, 0) // 4 * 4  # The last two characters may start an escape such as %2B.
+            # Leave at least two characters for the next chunk, because they may start an escape such as %2B.
+            whole = max(len(rest) - 2, 0) // 4 * 4
             file.write(binascii.a2b_base64(rest[:whole], strict_mode=True))
             rest = rest[whole:]
         file.write(binascii.a2b_base64(rest + b"=" * (-len(rest) % 4), strict_mode=True))

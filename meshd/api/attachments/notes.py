@@ -14,6 +14,7 @@ from meshd.api.fields import Fields
 from meshd.api.http.message import Headers
 from meshd.errors import UnsupportedParameter
 
+# This matches the types of content blocks that carry media or files.
 MEDIA_KIND: Final = re.compile(r"image|audio|video|file|document")
 _MAX_NAMES: Final = 16  # The X-Mesh-Ignored header lists at most this many kinds of content.
 
@@ -23,10 +24,12 @@ _T = TypeVar("_T")
 class Notes:
     """Creates placeholders for a request's unreadable content, and lists that content for ``X-Mesh-Ignored``.
 
-    Unreadable audio or files are rejected unless the conversation is ``under_way``, because a first request is about
-    its attachment and has no history to lose. A malformed block is rejected unless ``in_history`` is true. Images have
-    their own rules (see `pictures.py`). With ``strict``, all unreadable content is rejected, for routes that cannot
-    report omissions.
+    - ``under_way`` means that the conversation already has a model turn. Until then, unreadable audio or files are
+      rejected, because a first request is about its attachment and has no history to lose.
+    - ``in_history`` is true while an earlier turn is parsed. Only then is a malformed block tolerated.
+    - ``strict`` rejects all unreadable content, for routes that cannot report omissions.
+
+    Images have their own rules (see `pictures.py`).
     """
 
     def __init__(self, *, under_way: bool = False, strict: bool = False) -> None:

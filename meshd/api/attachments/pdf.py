@@ -9,11 +9,11 @@ from meshd.api.attachments.pdf_service import READ_TIMEOUT_S, PdfService
 from meshd.api.http.message import Request, Response, Right, Writer
 from meshd.vocabulary import MB
 
-BODY_BYTES: Final = 27 * MB  # This limit fits a 20 MB file in base64.
+BODY_BYTES: Final = 27 * MB  # This is the size limit of the request body. It fits a 20 MB file in base64.
 
 
 class PdfRoute:
-    """The route ``POST /pdf``, which returns a PDF's text. ``pdfs`` is the service that the node's chats use too."""
+    """The route ``POST /pdf``, which returns a PDF's text. It shares the extraction service ``pdfs`` with chat requests."""
 
     def __init__(self, pdfs: PdfService | None = None) -> None:
         self._pdfs = pdfs or PdfService()

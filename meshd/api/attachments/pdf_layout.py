@@ -18,23 +18,28 @@ from statistics import median
 from typing import Final
 
 # The next three lengths are multiples of the font size.
-_MIN_WORD_GAP: Final = 0.15  # A wider gap separates two words.
-_CELL_GAP: Final = 1.2  # A wider gap marks the line as a table row.
+_MIN_WORD_GAP: Final = 0.15  # A gap between glyphs that is wider than this separates two words.
+_CELL_GAP: Final = 1.2  # A line that has a gap wider than this is treated as a table row.
 _MAX_BASELINE_SHIFT: Final = 0.5  # The baseline may shift this much within a line, as in a subscript.
 
 _PROSE_GLYPHS: Final = 22  # A column whose median line has this many glyphs is treated as prose instead of table cells.
+# A table's layout is scaled down to be at most this many characters wide.
 _MAX_COLUMNS: Final = 400
-# Cells are not merged into rows on a page with more lines, which is probably a map or a chart.
+# On a page with more lines than this, which is probably a map or a chart, separately drawn table cells are not merged
+# into rows.
 _MAX_LINES: Final = 2000
 
+# This maps Unicode bidirectional classes to the one-letter codes that `_classes` returns.
 _BIDI_CLASSES: Final = {"R": "R", "AL": "R", "L": "L", "EN": "D", "AN": "D", "CS": "s", "ES": "s", "ET": "t"}
 # In Arabic text, signs such as + and % are not part of a number.
 _ARABIC_CLASSES: Final = _BIDI_CLASSES | {"ES": "n", "ET": "n"}
+# The next three patterns match strings of bidirectional class codes (see `_classes`), not the text itself.
 _NUMBER: Final = r"t{0,2}D+(?:sD+)*t{0,2}"
 _LEFT_TO_RIGHT: Final = re.compile(rf"D{{0,20}}L(?:[^R]*[LD])?|{_NUMBER}")
 _RIGHT_TO_LEFT: Final = re.compile(r"R(?:[^L]*R)?")
 _MIRRORED_OPENING_BRACKET: Final = re.compile(r"(?<!\S)[)\]}](?=\w)")
 _MIRRORED_CLOSING_BRACKET: Final = re.compile(r"(?<=\S)[(\[{](?!\w)")
+# This table swaps opening and closing brackets.
 _MIRRORED: Final = str.maketrans("()[]{}", ")(][}{")
 
 
@@ -42,8 +47,8 @@ _MIRRORED: Final = str.maketrans("()[]{}", ")(][}{")
 class Glyph:
     """One character or ligature on a PDF page, with its position.
 
-    ``spaced`` says whether a space precedes it; None if only its position can tell. ``angle`` is the direction of its line
-    in degrees. The coordinates are measured along and across that line.
+    ``spaced`` indicates whether a space precedes the glyph, and is None if that must be inferred from its position.
+    ``angle`` is the direction of its line in degrees. The coordinates are measured along and across that line.
     """
 
     text: str
@@ -149,7 +154,7 @@ def _overlap(row: _Line, line: _Line) -> bool:
 
 
 def _insert(typed: TypedText, lines: list[_Line]) -> None:
-    """Put typed text into the printed line beside it, or else between the lines."""
+    """Insert a form field's text into the printed line at the same height, or as a new line if there is none."""
     size = min(max(typed.top - typed.bottom, 1.0), 12.0)
     baseline = typed.top - size
     beside = [line for line in lines if typed.bottom - size / 4 <= line[0].baseline < typed.top - size / 4]
@@ -168,7 +173,8 @@ def _insert(typed: TypedText, lines: list[_Line]) -> None:
 
 def _from_left(line: _Line) -> _Line:
     """Return a line's glyphs from left to right, with spaces replaced by the next glyph's ``spaced`` flag."""
-    # A line with right-to-left text was not drawn from left to right.
+    # The ``spaced`` flags are unreliable in a line with right-to-left text, because it was not drawn from left to
+    # right.
     has_both_directions = "R" in _classes([glyph.text for glyph in line])
     ordered: _Line = []
     after_space = False
@@ -258,7 +264,8 @@ def _reverse(pieces: list[str], start: int, end: int) -> None:
 def _classes(pieces: Sequence[str]) -> str:
     """Return the bidirectional class of each piece of text as one letter.
 
-    The classes are Right to left, Left to right, Digit, a number's separator or terminator, and neutral.
+    The letters are R (right-to-left), L (left-to-right), D (digit), s (number separator), t (number terminator) and n
+    (neutral).
     """
     kinds = [unicodedata.bidirectional((piece.strip() or " ")[0]) for piece in pieces]
     table = _ARABIC_CLASSES if "AL" in kinds else _BIDI_CLASSES

@@ -23,20 +23,23 @@ from pypdfium2 import raw
 from meshd.api.attachments.pdf_layout import Glyph, TypedText, page_text
 from meshd.errors import CallerError
 
+# This character stands for a glyph that has no Unicode mapping.
 _UNKNOWN: Final = "\ufffd"
 _HYPHEN: Final = 2  # PDFium reports this character code for a hyphen at the end of a line.
+# An annotation with either of these flags is not displayed.
 _HIDDEN: Final = raw.FPDF_ANNOT_FLAG_HIDDEN | raw.FPDF_ANNOT_FLAG_NOVIEW
 _BUTTONS: Final = (raw.FPDF_FORMFIELD_CHECKBOX, raw.FPDF_FORMFIELD_RADIOBUTTON)
 # These code points are ligatures such as "fi" and the positional forms of Arabic letters. They are normalised to the
 # plain letters that models know.
 _PRESENTATION_FORMS: Final = (*range(0xFB00, 0xFDFC), *range(0xFE70, 0xFEFD))
+# This maps each ligature or presentation form to its plain letters.
 _LETTERS: Final = {code: unicodedata.normalize("NFKC", chr(code)).strip() for code in _PRESENTATION_FORMS}
 _LIGATURES: Final = frozenset(_LETTERS.values())
 
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A PDF page's text, its number of ``glyphs``, and how many of them its fonts map to no character (``unknown``)."""
+    """The text of a PDF page. ``glyphs`` counts its glyphs, and ``unknown`` counts those without a Unicode mapping."""
 
     text: str
     glyphs: int
@@ -44,7 +47,7 @@ class Page:
 
 
 class Document:
-    """An open PDF. Raises CallerError."""
+    """A PDF document opened with PDFium. Raises CallerError if the file is damaged or needs a password."""
 
     def __init__(self, data: bytes) -> None:
         try:
@@ -145,7 +148,11 @@ def _glyphs_of(page: Any) -> list[Glyph]:
 
 
 class _Glyphs:
-    """Iterates over a page's glyphs. PDFium has a character for each letter of a ligature, and adds spaces and line breaks."""
+    """Iterates over the glyphs of a PDF page.
+
+    PDFium's characters differ from glyphs: it reports each letter of a ligature separately, and inserts its own spaces
+    and line breaks.
+    """
 
     def __init__(self, page: Any, characters: Any) -> None:
         self._page = page
@@ -206,7 +213,8 @@ class _Glyphs:
     def _is_bitmap_ascii(self, index: int, code: int) -> bool:
         """Whether a character is printable ASCII in a font without a name.
 
-        The bitmap fonts of old TeX have neither a name nor a map, but their codes are ASCII.
+        Bitmap fonts from old TeX versions have neither a name nor a Unicode mapping, but their character codes are
+        ASCII.
         """
         return 32 <= code < 127 and raw.FPDFText_GetFontInfo(self._characters, index, None, 0, None) <= 1
 

@@ -20,10 +20,13 @@ if TYPE_CHECKING:
 
 FAILED: Final = 1  # Python exits with this status after an uncaught exception.
 REFUSED: Final = 3  # This exit status means that the request is invalid and stdout has the reason.
+# Text extraction stops once it has produced this many characters.
 MAX_CHARS: Final = 2_000_000
+# This is the memory limit of the PDF reader process.
 _MEMORY_BYTES: Final = 512 << 20
-_NICE: Final = 5  # The reader runs at a lower CPU priority than inference.
-# A PDF is rejected if a larger fraction of its glyphs has no Unicode mapping. Formulas and bullets stay far below this.
+_NICE: Final = 5  # The reader lowers its CPU priority by this much, so that inference takes precedence.
+# A PDF is rejected if more than this fraction of its glyphs has no Unicode mapping. Formulas and bullets stay far below
+# this.
 _MAX_UNMAPPED_FRACTION: Final = 0.3
 _OCR_HINT: Final = "run text recognition (OCR) on it, or send images"
 
@@ -70,7 +73,7 @@ def read_untrusted(body: bytes) -> dict[str, Any]:
 
 def _pages(asked: PdfRequest) -> tuple[list[Page], int]:
     try:
-        from meshd.api.attachments.pdf_pages import Document  # noqa: PLC0415 - not for the daemon
+        from meshd.api.attachments.pdf_pages import Document  # noqa: PLC0415 - The daemon must not load PDFium.
     except ImportError:  # A few platforms have no pypdfium2 wheel.
         raise CallerError("this device cannot read PDFs without PDFium: pip install pypdfium2") from None
     pages = []

@@ -21,6 +21,7 @@ from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import MB
 
+# This is the time limit for extracting the text of one PDF.
 READ_TIMEOUT_S: Final = 60.0
 _MAX_QUEUED_PDFS: Final = 8
 _MAX_CACHE_BYTES: Final = 16 * MB

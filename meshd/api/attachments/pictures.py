@@ -20,7 +20,10 @@ from meshd.errors import CallerError, UnsupportedParameter
 from meshd.inference.pictures import MAX_FILE_BYTES, Picture, PromptPictures, Vision, place_pictures
 from meshd.inference.text.text import Text, encode_piece
 
-PICTURE_BODY_BYTES: Final = MAX_FILE_BYTES * 3 // 2  # Base64 encoding adds a third to a file's size.
+# This is the size limit for request bodies that may contain images. It allows for base64, which adds a third to a
+# file's size.
+PICTURE_BODY_BYTES: Final = MAX_FILE_BYTES * 3 // 2
+# A prompt may contain at most this many images.
 MAX_PICTURES: Final = 128
 _TEXT_ONLY_MESSAGE: Final = (
     "this model reads only text. Images need a GGUF model with a projector (mmproj), such as SmolVLM"

@@ -45,9 +45,13 @@ _ERROR_TYPES: Final = {
     503: "overloaded_error",
     504: "timeout_error",
 }
+# Any of these request fields enables reasoning.
 _THINKING_SWITCHES: Final = ("enable_thinking", "thinking", *BUDGET_PARAMETERS)
+# This content block is prepended to a tool result that has ``is_error`` set.
 _ERROR: Final = {"type": "text", "text": "Error:"}
+# This maps OpenAI's finish reasons to Anthropic's stop reasons.
 _STOP_REASONS: Final = {"length": "max_tokens", "tool_calls": "tool_use"}
+# This maps each kind of output block to Anthropic's delta type and the field that holds the delta's text.
 _DELTAS: Final = {
     "text": ("text_delta", "text"),
     "reasoning": ("thinking_delta", "thinking"),
@@ -107,7 +111,7 @@ def read_prompt(fields: Fields) -> tuple[Json, tuple[str, ...]]:
         )
     )
     if not _wants_thinking(fields):
-        # This is not sent as a chat template variable, because the first meshd release rejects those.
+        # Reasoning is disabled through this field, because the first meshd release rejects chat template variables.
         body.setdefault("thinking", SWITCH_OFF_ONLY)
     return body, notes.names
 
@@ -122,7 +126,7 @@ def _wants_thinking(fields: Fields) -> bool:
 
 
 def _turn(turn: Fields, notes: Notes) -> list[Json]:
-    """Return a turn's messages: one for each tool result, then the rest."""
+    """Convert one Anthropic turn to chat messages: one per tool result, followed by one for the remaining content."""
     role = required(turn, "role", "user", "assistant", "system")
     content = turn.get("content")
     if not isinstance(content, str | list) and not notes.in_history:

@@ -47,10 +47,12 @@ from meshd.api.parsing.tools import check_call_count
 from meshd.errors import ModelNotFound
 from meshd.inference.engine import MAX_TOP
 
-# Clients detect features by the Ollama version. This version has logprobs and /v1/responses, which Codex needs.
+# meshd reports this Ollama version, which clients use to detect features. It is a version with logprobs and with
+# /v1/responses, which Codex needs.
 API_VERSION: Final = "0.13.4"
 
-_MAX_CALLS: Final = 128  # Tool calls per turn are limited, because each tool result is matched by a linear search.
+# A turn may have at most this many tool calls, because each tool result is matched to its call by a linear search.
+_MAX_CALLS: Final = 128
 _OPTIONS: Final = {  # This table maps chat completion parameters to Ollama's option names.
     **{name: name for name in ("temperature", "top_p", "top_k", "min_p", "seed", "stop")},
     **{name: name for name in ("presence_penalty", "frequency_penalty", "repeat_last_n")},
@@ -86,7 +88,10 @@ def timestamp(unix_s: float) -> str:
 
 
 def shown_template(capabilities: Sequence[str]) -> str:
-    """Return the ``template`` of ``/api/show``, in which clients such as LiteLLM and Continue look for what a model can do."""
+    """Return a placeholder for the ``template`` field of ``/api/show``.
+
+    Clients such as LiteLLM and Continue search this text to detect the model's capabilities.
+    """
     signs = "".join(sign for capability, sign in _CAPABILITY_MARKERS.items() if capability in capabilities)
     return _PLACEHOLDER_TEMPLATE + signs if signs else ""
 
@@ -191,12 +196,13 @@ def _options(fields: Fields) -> Fields:
 def _settings(fields: Fields) -> Json:
     options = _options(fields)
     body = present(**{ours: options.get(theirs) for ours, theirs in _OPTIONS.items()})
-    # The remaining options are passed on, so that the entry node can report those that would have changed the output.
+    # The remaining options are forwarded, so that the node that runs the request can report any ignored option that
+    # would have changed the output.
     others = {name: value for name, value in options.document.items() if name not in _OPTIONS.values()}
     if options.integer("num_predict", 1, -1, MAX_TOKENS) <= 0:
         del body["max_tokens"]
         others["num_predict"] = -1  # An explicit -1 overrides the Modelfile's token limit.
-    # Penalties that appear in ``options`` get Ollama's default repeat_last_n.
+    # Penalties also stay in ``options``, which causes Ollama's default repeat_last_n to be applied to them.
     others |= copied(options, *(_OPTIONS[name] for name in PENALTIES))
     think = int_if_whole(fields.get("think"))
     if not isinstance(think, int | None) and think not in REASONING_WORDS:
@@ -216,9 +222,10 @@ def _settings(fields: Fields) -> Json:
 
 
 def _messages(turns: Sequence[Fields], notes: Notes) -> list[Json]:
-    """Translate Ollama's messages into those of a chat completion.
+    """Translate Ollama's messages into chat completion messages.
 
-    Ollama's calls need no ids. A result belongs to the first unanswered call of its tool, else of any tool.
+    Tool-call ids are optional in Ollama. A result without an id is matched to the first pending call of the same tool
+    or, failing that, to the first pending call of any tool.
     """
     messages = []
     unanswered: dict[str, str] = {}  # This dict maps call ids to tool names.
@@ -285,7 +292,8 @@ class LineEncoder(ReplyEncoder):
 
     def extended(self, block: ReplyBlock, piece: str) -> list[Json]:
         if block.kind == "call":
-            # An empty line acts as a keep-alive, because the entry node sends none while it streams long arguments.
+            # Send an empty chunk as a keep-alive. Tool arguments are buffered here, and the generating node sends no
+            # keep-alives while it streams them.
             return [self._line()]
         line = self._line(text=piece) if block.kind == "text" else self._line(thinking=piece)
         return [line | present(logprobs=self.new_logprobs() or None)]

@@ -25,7 +25,7 @@ _Messages = list[tuple[Literal["system", "user", "assistant"], str]]
 
 
 def as_context(messages: Sequence[Json]) -> list[int]:
-    """Encode messages of plain text as the numbers of a ``context``."""
+    """Encode plain-text messages as the list of integers for Ollama's ``context`` field."""
     system = [message for message in messages if message["role"] == "system"]
     turns = messages[len(system) :][-_MAX_MESSAGES:]
     sizes = accumulate(len(msgspec.json.encode(turn)) for turn in reversed(turns))

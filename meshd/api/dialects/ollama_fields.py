@@ -1,4 +1,4 @@
-"""Case-insensitive field names for Ollama's API. Pure.
+"""Case-insensitive field names for Ollama's API. This module does no I/O.
 
 Ollama decodes requests with Go's JSON package, which matches the fields of a struct in any case. The keys of a map keep their
 case: those of ``options``, ``format``, a call's ``arguments`` and a schema's ``properties``.
@@ -21,9 +21,10 @@ _Normalizer = Callable[[Any], Any]
 
 
 def _struct(*names: str, **nested: _Normalizer) -> _Normalizer:
-    """Return a function that gives these fields their canonical names, in an object or in each object of a list.
+    """Return a function that normalises the case of the given field names, in an object or a list of objects.
 
-    Of several spellings, the last one that is not null wins. Unknown fields and wrong types are left for the route to report.
+    If a field occurs in several spellings, the last non-null value is used. Unknown fields and wrong types are left for
+    the request handler to report.
     """
     canonical = {name.lower(): name for name in (*names, *nested)}
 
@@ -52,6 +53,7 @@ def _properties(value: Any) -> Any:
     return {name: _schema(each) for name, each in value.items()} if isinstance(value, dict) else value
 
 
+# These functions normalise the field names in a tool's JSON schema and in a whole request, respectively.
 _SCHEMA: Final = _struct("type", "description", "enum", "items", "required", anyOf=_schema, properties=_properties)
 _REQUEST: Final = _struct(
     *("model", "name", "stream", "keep_alive", "options", "truncate", "think", "format", "logprobs", "top_logprobs"),
@@ -64,7 +66,7 @@ _REQUEST: Final = _struct(
 
 
 def normalized(fields: Fields) -> Fields:
-    """Return a request to any of Ollama's routes with its fields under their canonical names."""
+    """Return an Ollama request with the case of its field names normalised."""
     return Fields(_REQUEST(fields.document))
 
 
@@ -74,6 +76,9 @@ def read_ollama_json(body: bytes) -> Fields:
 
 
 def unread_headers(fields: Fields) -> Headers:
-    """Return ``X-Mesh-Ignored`` for the fields that a route has not read, except the zero values that Go clients always send."""
+    """Return the ``X-Mesh-Ignored`` header that lists the request fields which the handler has not used.
+
+    Fields with zero values are not listed, because Go clients always send them.
+    """
     unused = {name: value for name, value in fields.document.items() if value and name not in fields.asked}
     return ignored_headers(unread(Fields(unused)))

@@ -12,8 +12,10 @@ from typing import Final
 from meshd.api.dialects.request import unsupported
 from meshd.api.fields import Fields
 
+# A template may contain at most this many {{ ... }} actions.
 _MAX_ACTIONS: Final = 256
-_MAX_CHARS: Final = 1 << 23  # The rendered prompt is limited, because a template can repeat its input many times.
+# This is the maximum length of the rendered prompt. A template can repeat its input many times.
+_MAX_CHARS: Final = 1 << 23
 _VARIABLES: Final = (".System", ".Prompt", ".Suffix", ".Response")
 _ADVICE: Final = f"only {', '.join(_VARIABLES)}, if and else are read. Format the prompt yourself and set raw"
 _COMMENT: Final = re.compile(r"/\*.*\*/", re.DOTALL)

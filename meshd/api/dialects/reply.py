@@ -26,7 +26,8 @@ BlockKind = Literal["text", "reasoning", "call"]
 _Shape = TypeVar("_Shape")
 _Count = Annotated[int, Meta(ge=0, le=2**32)]
 
-MAX_REPLY_BYTES: Final = 64 * MB  # This limit fits a stream of about 200,000 tokens.
+# This is the maximum size of a response to be translated. It fits a stream of about 200,000 tokens.
+MAX_REPLY_BYTES: Final = 64 * MB
 
 
 class _Function(Struct, frozen=True):
@@ -105,14 +106,17 @@ def json_untrusted(data: bytes, shape: type[_Shape]) -> _Shape:
 
 
 class EventSplitter:
-    """Splits a stream into server-sent events. Its limit also bounds what an encoder accumulates."""
+    """Splits a byte stream into server-sent events.
+
+    The stream is limited to `MAX_REPLY_BYTES`, which also bounds the memory that a `ReplyEncoder` accumulates.
+    """
 
     def __init__(self) -> None:
         self._rest = b""
         self._size = 0
 
     def feed_untrusted(self, data: bytes) -> list[bytes]:
-        """Return the events that ``data`` completes, without ``data: ``. Raises BadFrame."""
+        """Append ``data``, and return the newly completed events without their ``data: `` prefix. Raises BadFrame."""
         self._size += len(data)
         if self._size > MAX_REPLY_BYTES:
             raise BadFrame(f"the entry node's response exceeds {MAX_REPLY_BYTES} bytes")
@@ -170,11 +174,11 @@ class ReplyEncoder(ABC):
         self.stop_string: str | None = None
         self.first_s = 0.0  # This is the time from the start of the request to the first chunk.
         self.total_s = 0.0
-        self.generation: GenerationTime | None = None  # The entry node reports these timings.
+        self.generation: GenerationTime | None = None  # These timings come from the node that ran the request.
         self._sent_logprobs = 0
 
     def feed(self, chunk: Completion, elapsed_s: float) -> list[Json]:
-        """Take a chunk and return its events. Raises BadFrame."""
+        """Process one chat completion chunk, and return the corresponding events in the client's API. Raises BadFrame."""
         self.first_s, self.total_s = self.first_s or elapsed_s, elapsed_s
         self.usage = chunk.usage or self.usage
         return [event for choice in chunk.choices for event in self._choice(choice)]
@@ -219,7 +223,7 @@ class ReplyEncoder(ABC):
         return self.logprobs[start:]
 
     def frame(self, event: Json) -> bytes:
-        """Return an event's bytes."""
+        """Serialise an event for the response stream."""
         return named_event(event)
 
     @abstractmethod
@@ -232,15 +236,15 @@ class ReplyEncoder(ABC):
 
     @abstractmethod
     def opened(self, block: ReplyBlock) -> list[Json]:
-        """Return the events for a new, empty block."""
+        """Return the stream events that announce a new content block."""
 
     @abstractmethod
     def extended(self, block: ReplyBlock, piece: str) -> list[Json]:
-        """Return the events for a block's next piece."""
+        """Return the stream events that append the text ``piece`` to a content block."""
 
     @abstractmethod
     def closed(self, block: ReplyBlock) -> list[Json]:
-        """Return the events for a complete block."""
+        """Return the stream events that close a content block."""
 
     @abstractmethod
     def ended(self) -> list[Json]:

@@ -19,6 +19,7 @@ from meshd.api.parsing.parameters import BUDGET_PARAMETERS
 from meshd.api.parsing.structured import STRUCTURE_PARAMETERS
 from meshd.errors import CallerError, UnsupportedParameter
 
+# A list in a request, such as its messages or tools, may have at most this many items.
 MAX_ITEMS: Final = 4096
 # Clients of other APIs also send these chat completion fields, usually through ``extra_body``.
 TEMPLATE_FIELDS: Final = ("chat_template_kwargs", "enable_thinking", *BUDGET_PARAMETERS)
@@ -54,7 +55,7 @@ def copied(fields: Fields, *names: str) -> Json:
 
 
 def invalid(fields: Fields, name: str, expected: str) -> CallerError:
-    """Return the error for a field that is not ``expected``."""
+    """Return the error for a field with an invalid value. ``expected`` describes the valid values."""
     param = fields.param(name)
     return CallerError(f"{param} must be {expected}, not {shown(fields.get(name))}", param=param)
 
@@ -73,7 +74,7 @@ def refuse(fields: Fields, advice: str, *names: str) -> None:
 
 
 def required(fields: Fields, name: str, *options: str) -> str:
-    """Return a non-empty string, which must be one of ``options`` if there are any."""
+    """Return the field ``name``, which must be a non-empty string and, if ``options`` are given, one of them."""
     value = fields.text(name)
     if not value or (options and value not in options):
         raise invalid(fields, name, " or ".join(options) or "a non-empty string")
@@ -81,7 +82,7 @@ def required(fields: Fields, name: str, *options: str) -> str:
 
 
 def mapping(fields: Fields, name: str) -> Json | None:
-    """Return a nested object as it is; None when absent."""
+    """Return the JSON object in the field ``name`` as a dict, or None if the field is absent."""
     value = fields.get(name)
     if value is None or isinstance(value, dict):
         return value
@@ -94,7 +95,7 @@ def objects(fields: Fields, name: str, most: int = MAX_ITEMS) -> list[Fields]:
 
 
 def plain_text(fields: Fields, name: str, notes: Notes) -> str:
-    """Return a content field as one text, with a paragraph for each part and a note in place of each file."""
+    """Flatten a content field to a string, with one paragraph per part and a placeholder for each file."""
     return paragraphs(read_content(fields, name, notes), notes)
 
 
@@ -104,12 +105,15 @@ def paragraphs(parts: Sequence[Part], notes: Notes) -> str:
 
 
 def content_of(fields: Fields, name: str, notes: Notes) -> str | list[Json]:
-    """Return a field as a message's content."""
+    """Convert the field ``name``, together with any attached images, to the ``content`` of a chat message."""
     return joined_parts([*read_images(fields), *read_content(fields, name, notes)])
 
 
 def joined_parts(parts: Sequence[Part]) -> str | list[Json]:
-    """Return a message's content: a text, or blocks if there are files. Texts that follow each other become paragraphs."""
+    """Join content parts into a string or, if they include files, into a list of content blocks.
+
+    Consecutive text parts are joined as paragraphs.
+    """
     if all(isinstance(part, str) for part in parts):
         return "\n\n".join(map(str, parts))
     content: list[Json] = []
@@ -122,7 +126,7 @@ def joined_parts(parts: Sequence[Part]) -> str | list[Json]:
 
 
 def system_message(text: str) -> list[Json]:
-    """Return the system message, or none for an empty text."""
+    """Return a list with one system message, or an empty list if ``text`` is empty."""
     return [{"role": "system", "content": text}] if text else []
 
 
@@ -132,7 +136,7 @@ def continuing(messages: list[Json]) -> Json:
 
 
 def function_tool(name: str, tool: Fields, parameters: Json | None) -> Json:
-    """Return an entry of ``tools``."""
+    """Return a function definition for the ``tools`` list of a chat completion request."""
     described = present(description=tool.text("description") or None, parameters=parameters)
     return {"type": "function", "function": {"name": name, **described, **present(strict=tool.flag("strict") or None)}}
 

@@ -41,8 +41,10 @@ from meshd.api.fields import Fields
 from meshd.api.http.sse import OPENAI_ERRORS, ErrorFormat
 
 _CLIENT_FIELD_NAMES: Final = {"messages": "input", "max_tokens": "max_output_tokens", "response_format": "text.format"}
+# This error hint is given for requests that refer to conversation state on the server.
 _STATELESS: Final = "nothing is stored, so send the whole conversation as input"
 _CUSTOM_TOOL_SCHEMA: Final = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
+# This is the type of the Responses API's tool search, and also the name of the function that represents it.
 _SEARCH: Final = "tool_search"
 _TOOL_SEARCH_SCHEMA: Final = {"type": "object", "properties": {"query": {"type": "string"}}, "required": ["query"]}
 _ECHOED: Final[Json] = {  # The response echoes these request fields. The values here are their defaults.
@@ -129,7 +131,7 @@ def _is_only_about_tools(item: Fields) -> bool:
 
 
 def _assistant_turn(items: list[Json]) -> Json:
-    """Join a turn's reasoning, text and calls, which are separate items."""
+    """Merge the separate reasoning, text and tool-call items of one assistant turn into a single chat message."""
     return present(
         role="assistant",
         content="\n\n".join(item["content"] for item in items if item["content"]),
@@ -236,7 +238,7 @@ def _tool(entry: Fields, namespace: str) -> tuple[_Tool, Json]:
 
 
 def _tool_choice(fields: Fields) -> tuple[Json | str | None, set[str] | None]:
-    """Return ``tool_choice``, and the functions that may be called (None: all)."""
+    """Return the translated ``tool_choice``, and the names of the allowed functions, or None if all are allowed."""
     if not isinstance(fields.get("tool_choice"), dict):
         return fields.choice("tool_choice", ("none", "auto", "required")), None
     choice = fields.object("tool_choice")
@@ -256,7 +258,7 @@ def _format(wanted: Fields) -> Json | None:
 
 
 class ResponseEncoder(ReplyEncoder):
-    """Encodes a ``response``, with an output item for each block."""
+    """Encodes a ``response`` object of the Responses API, with one output item per text, reasoning or tool-call block."""
 
     def __init__(self, stamp: ReplyStamp, echoed: Json, tools: Mapping[str, _Tool]) -> None:
         super().__init__(stamp)

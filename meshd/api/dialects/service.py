@@ -33,6 +33,7 @@ from meshd.api.http.message import (
 from meshd.api.http.sse import OPENAI_ERRORS, ErrorFormat, is_comment
 from meshd.errors import BadFrame, leaf_error
 
+# This maps URL path prefixes to the error formats of their APIs.
 _ERRORS: Final = {"/v1/messages": anthropic.ERRORS, "/v1/responses": responses.ERRORS, OLLAMA_PREFIX: ollama.ERRORS}
 _STRING_OR_INFINITY: Final = re.compile(r'("(?:[^"\\]++|\\.)*+")|Infinity')
 _MARKUP: Final = re.compile(r"[<\[]")  # Special tokens start with one of these characters.
@@ -83,7 +84,7 @@ async def answer(core: Handler, translation: Translation, request: Request, writ
 
 
 async def count_tokens(core: Handler, request: Request, writer: Writer) -> Response:
-    """Answer ``POST /v1/messages/count_tokens`` with the length of the prompt."""
+    """Handle ``POST /v1/messages/count_tokens``, which returns the prompt's length in tokens."""
     body, ignored = anthropic.read_prompt(read_json(request.body))
     tokens = await _tokenize(core, body, request, writer)
     if isinstance(tokens, Response):

@@ -69,9 +69,10 @@ class AnswerStream:
         self.request = request
         self.started = started
         self.origin = origin
-        self.resumed_text = ""  # This is the text of the forced tokens, which a resuming client already has.
+        self.resumed_text = ""  # When a client resumes a response, this holds the text that it had already received.
         self.choices: list[Choice] = []
-        self.prompt_choices: tuple[Choice, ...] = ()  # These are the scored prompt tokens from `Tokens.prompt`.
+        # These are the prompt tokens with their log probabilities, if the client requested them.
+        self.prompt_choices: tuple[Choice, ...] = ()
         self.finish_reason = ""
         self.report: Finished = started.report("")
         self.waited_ms = 0.0  # This is the time to the first delta.
@@ -86,7 +87,10 @@ class AnswerStream:
         return self._detokenizer.stop
 
     async def prime(self) -> None:
-        """Detokenize the forced tokens and wait for the first delta, so that early errors can still set the HTTP status."""
+        """Wait for the first text delta, so that early errors can still set the HTTP status.
+
+        If the request resumes a response, its earlier (``forced``) tokens are detokenized first.
+        """
         if self.request.forced:
             self.resumed_text = await self._read(self.request.forced)
         self._first_piece = await self._next()
@@ -105,7 +109,7 @@ class AnswerStream:
 
     async def _next(self) -> TextDelta | None:
         """Return the next non-empty delta, or None at the end of the response."""
-        if self._stopped():  # The forced tokens already met a stop condition.
+        if self._stopped():  # The earlier tokens of a resumed response already met a stop condition.
             await self._stop()
             return None
         async for event in self._events:
@@ -150,7 +154,8 @@ class AnswerStream:
             if spelling := self._text.hidden_text(token, markup=self._markup):
                 text += await self._decode(said[start:end]) + self._detokenizer.feed_control(spelling)
                 start = end
-                await trio.lowlevel.checkpoint()  # A resumed response may have thousands of special tokens.
+                # Yield to the event loop, because a resumed response may have thousands of special tokens.
+                await trio.lowlevel.checkpoint()
         return text + await self._decode(said[start:])
 
     async def _decode(self, ids: Sequence[int]) -> str:
@@ -170,7 +175,7 @@ class AnswerStream:
         """Stop generation early, and use the pipeline's final report if it arrives in time."""
         self.finish_reason = "stop"
         self._events.stop()
-        # The text is complete, so a timeout or chain error no longer matters.
+        # The text is complete, so a timeout or a pipeline error no longer matters.
         with trio.move_on_after(_REPORT_TIMEOUT_S), suppress(MeshdError):
             async for event in self._events:
                 if isinstance(event, Finished):
@@ -187,7 +192,10 @@ class AnswerStream:
 async def answering(
     chain: Chain, text: Text, request: GenerationRequest, form: AnswerForm, recorder: Recorder | None
 ) -> AsyncIterator[AnswerStream]:
-    """Run a request, yielding once it has tokens or has ended. Leaving the context cancels it on all nodes."""
+    """Start a generation, and yield its stream once the first tokens have arrived or it has ended.
+
+    Leaving the context cancels the generation on all nodes.
+    """
     origin = AnswerOrigin(request.sampling.seed, int(time.time()))
     generate = chain.generate if form.budget is None else partial(generate_within, form.budget, chain, text)
     async with AsyncExitStack() as stack:

@@ -24,7 +24,8 @@ from meshd.inference.text.thoughts import CHANNEL_TAGS, THINK, ReasoningMarkers
 from meshd.inference.text.tool_formats import DESCRIBED, HARMONY, HERMES
 from meshd.inference.text.tool_parser import MessageParser
 
-# This many tokens at the end of a prompt cover a reasoning tag and line breaks, even at one byte per token.
+# This many tokens at the end of a prompt are checked for a reasoning tag. That covers a tag and line breaks, even at
+# one byte per token.
 _TAIL_TOKENS: Final = 64
 # This token ends constrained output for a model without EOS tokens, such as the synthetic test model.
 _FALLBACK_EOS_IDS: Final = frozenset({0})
@@ -37,7 +38,7 @@ class AnswerForm:
     eos_ids: frozenset[int]
     stops: tuple[str, ...]
     grammar: bytes = b""
-    markup: bool = False  # This flag is passed to `Text.decode`.
+    markup: bool = False  # If true, detokenization keeps the control tokens of tool calls and reasoning.
     parser: Callable[[], MessageParser] = lambda: MessageParser(HERMES, {})
     thoughts: ReasoningMarkers | None = None  # None means that no reasoning is expected in the text.
     budget: ThinkingBudget | None = None
@@ -65,11 +66,13 @@ async def read_conversation(fields: Fields, owner: EntryModel, notes: Notes | No
     prompt = await chat_prompt(fields, owner, notes)
     form, think, grammar = template.tools or DESCRIBED, await _think_tags(owner.text, prompt), b""
     skips_thought = bool(use.forced or structure) and not _can_mask(think or (), owner)
-    if skips_thought:  # The grammar would not let the model emit the closing reasoning tag.
+    # Reasoning is skipped, because the grammar would not let the model emit the closing reasoning tag.
+    if skips_thought:
         think = None
     if use.forced or structure:
         content = None if use.forced else structure
-        # A model that was not trained on tools repeats a forced call until its context ends.
+        # Parallel calls are disabled for a model that was not trained on tools, which would repeat a forced call until
+        # its context is full.
         parallel = use.parallel and form.shows != "nothing"
         grammar = await owner.text.grammar(
             answer_grammar(form, use.grammars(), content, parallel=parallel, think=think, markup=_markup(owner))
@@ -99,7 +102,7 @@ def _markup(owner: EntryModel) -> tuple[tuple[int, str], ...]:
 
 
 def _can_mask(tags: Sequence[str], owner: EntryModel) -> bool:
-    """Whether a grammar may use all control tokens of these tags."""
+    """Whether grammar-constrained sampling can emit every control token that occurs in ``tags``."""
     return owner.reads_markup or not any(text in tag for _, text in owner.text.template.markup for tag in tags)
 
 

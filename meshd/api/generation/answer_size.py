@@ -7,8 +7,10 @@ from typing import Final
 
 from meshd.errors import CallerError
 
-# This limit counts sampled tokens and their top alternatives. Each entry takes about 100 bytes.
+# A response may hold this many log probabilities, counting sampled tokens and their top alternatives. Each takes about
+# 100 bytes.
 MAX_LOGPROBS: Final = 1 << 19
+# A response without log probabilities may hold this many tokens in memory.
 MAX_PLAIN_TOKENS: Final = 1 << 23
 
 

@@ -37,9 +37,11 @@ from meshd.hosting.hosted_model import HostedModel
 from meshd.inference.text.grammar import dropped_rules
 from meshd.vocabulary import NodeId
 
+# A request's ``route`` field may list at most this many nodes.
 MAX_HOPS = 64
 MAX_DEADLINE_MS = 24 * 3600 * 1000
 
+# This is the error message for a request to /chain that does not use POST.
 GET_HINT = 'POST a JSON body: curl -s {origin}/chain -d \'{{"prompt": "The capital of France is", "max_tokens": 8}}\''
 
 
@@ -54,7 +56,10 @@ class ChainRequest:
 
 
 def deadline_s(fields: Fields) -> float | None:
-    """Return the client's total deadline; None means waiting while there is progress. Raises CallerError."""
+    """Return the request's ``deadline_ms`` in seconds, or None if it has none. Raises CallerError.
+
+    A request without a deadline may run for as long as it makes progress.
+    """
     return fields.integer("deadline_ms", 0, 1, MAX_DEADLINE_MS) / 1000 if fields.given("deadline_ms") else None
 
 

@@ -33,6 +33,7 @@ from meshd.inference.engine import MAX_TOP
 from meshd.inference.text.grammar import dropped_rules
 
 DEFAULT_COMPLETION_TOKENS: Final = 16
+# This is the maximum of the parameter ``n``, the number of completions per prompt.
 MAX_N: Final = 128
 MAX_CHOICES: Final = 1024  # This limits the number of prompts multiplied by ``n``.
 
@@ -94,7 +95,7 @@ async def read_completion(fields: Fields, owner: EntryModel, node: HostedModel, 
 
 
 def _prompts(value: object) -> list[object]:
-    """Return the prompts in a string, a list of ids, or a list of these."""
+    """Normalise the ``prompt`` field to a list of prompts, each of which is a string or a list of token ids."""
     several = value if isinstance(value, list) and not {str, list}.isdisjoint(map(type, value)) else [value]
     if len(several) > MAX_CHOICES:
         raise CallerError(f"prompt may list at most {MAX_CHOICES} prompts", param="prompt")

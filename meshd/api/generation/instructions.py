@@ -26,8 +26,10 @@ from meshd.inference.schedule import same_ids
 
 AGENT_HEADER: Final = "x-mesh-agent"  # Agents started by `meshd launch` send their name in this header.
 
-_MIN_PROMPT_TOKENS: Final = 2 * FIRST_MARK  # Shorter prompts are not worth probing for cache breakpoints.
-# No real message starts with this text, so a probe diverges from the prompt here.
+# A prompt with fewer tokens than this is not searched for cache breakpoints.
+_MIN_PROMPT_TOKENS: Final = 2 * FIRST_MARK
+# This text is appended where a conversation is truncated. No real message starts with it, so the truncated rendering
+# diverges from the real prompt at exactly that point.
 _PROBE_SENTINEL: Final = "\N{REFERENCE MARK}\N{DAGGER}"
 # This pattern matches the context that coding agents insert into user messages. Only known tags match, because users
 # also wrap their own text in tags.
@@ -35,10 +37,10 @@ _CONTEXT: Final = re.compile(
     r"\s*+(?:# AGENTS\.md instructions[^\n]*+\s*+(?=<INSTRUCTIONS>))?"
     r"<(system-reminder|environment_context|user_instructions|(?<=\n<)INSTRUCTIONS)>"
 )
-# This heading starts the most volatile part of Claude Code's context, which may be longer than the range that the
-# regular cache breakpoints cover.
+# A cache breakpoint is placed before this heading. It starts the part of Claude Code's context that changes most often,
+# which may be longer than the range that the regular breakpoints cover.
 _GIT_STATUS: Final = "gitStatus"
-_MAX_CONTEXT_BLOCKS: Final = 32  # This limit applies to each message.
+_MAX_CONTEXT_BLOCKS: Final = 32  # At most this many blocks of agent-inserted context are recognised in one message.
 _EXAMPLES_END: Final = "I switched to a new code base."  # aider's few-shot examples end with this message and a reply.
 _MAX_EXAMPLE_MESSAGES: Final = 8  # Only this many messages are searched for the end of the examples.
 # After its examples, aider describes the project in turns that start with these phrases.
@@ -78,23 +80,25 @@ async def find_instructions(fields: Fields, owner: EntryModel, prompt: Sequence[
     async def shared(probe: list[_Message]) -> int:
         try:
             rendered = await chat_prompt(fields.replaced({"messages": probe, "truncate": False}), owner, Notes())
-        except (CallerError, Busy):  # The request is still valid, and only loses a cache breakpoint.
+        except (CallerError, Busy):
+            # Ignore the failure. The request is still valid, and only loses a cache breakpoint.
             return 0
         return same_ids(ids, pack_ids(list(rendered)))
 
     end = await shared([*before, _cut_off("user", context)])
     marks = system_prompt_marks(end)
     is_first_turn = all(message["role"] != "assistant" for message in messages[len(before) :])
-    if is_first_turn and fields.get("tools"):  # Later turns inherit the first turn's checkpoints.
+    # Only the first turn needs these cache breakpoints, because later turns inherit its checkpoints.
+    if is_first_turn and fields.get("tools"):
         for probe in _inner_probes(before, context):
             marks = with_marks(marks, min(end, await shared(probe)))
     return Instructions(end, marks)
 
 
 def _before_user_input(messages: Sequence[_Message], agent: str) -> tuple[Sequence[_Message], str]:
-    """Return the messages before the user's first real input, and the agent context that starts its message.
+    """Return the messages before the user's first real input, and any context that an agent prepended to that input.
 
-    Every chat has some user input. If all messages look like instructions, the last one is treated as that input.
+    Every chat has some user input. If all messages look like a system prompt, the last one is treated as that input.
     """
     first = _after_synthetic_turns(messages) if agent == "aider" else 0
     turns = [at for at in range(first, len(messages)) if not is_instruction(messages[at])]
@@ -140,10 +144,10 @@ def _context_end(text: str) -> int:
 
 
 def _inner_probes(before: Sequence[_Message], context: str) -> list[list[_Message]]:
-    """Return probes for additional cache breakpoints inside the prefix.
+    """Return truncated conversations whose ends mark additional cache breakpoints inside the system prompt prefix.
 
-    They are at the first user turn, at the git status, and at both ends of the system prompt, where templates insert
-    tools.
+    They end at the first user turn, at the git status, and at both ends of the system prompt, where templates insert
+    tool definitions.
     """
     system = list(takewhile(is_instruction, before))
     question = _cut_off("user")
@@ -167,7 +171,7 @@ def _text(message: _Message) -> str:
 
 
 def _parts(message: _Message) -> list[str | None]:
-    """Return the texts of a message's content, with None for each part of another kind."""
+    """Return the text of each content part of a message, or None for a part that is not text."""
     content = message.get("content")
     parts = content if isinstance(content, list) else [content]
     texts = (part.get("text") if isinstance(part, dict) else part for part in parts)

@@ -1,7 +1,8 @@
 """The OpenAI-compatible API: responses for chat and text completions, and the model list.
 
-A stream sends pieces, exactly one chunk with a ``finish_reason`` for each choice, the usage if requested, then ``[DONE]``. After
-a failure it sends one error event and no ``[DONE]``. Choices run one after another, so later ones find the prompt cached.
+For each choice, a stream sends its deltas and exactly one chunk with a ``finish_reason``. It then sends the usage, if
+requested, and ``[DONE]``. After a failure it sends one error event and no ``[DONE]``. Choices run one after another, so
+later ones reuse the cached prompt.
 """
 
 from __future__ import annotations
@@ -196,9 +197,9 @@ class _ChoiceWriter:
         return await self._text.decode(prompt), [Choice(0, prompt[0], prompt[0], 0.0), *self._answer.prompt_choices]
 
     def _without_end(self, tokens: Sequence[Choice]) -> list[Choice]:
-        """Return the tokens without end tokens.
+        """Return ``tokens`` without EOS tokens.
 
-        With ``echo`` the end token stays: evaluation harnesses cut off the last entry, whatever it is.
+        With ``echo``, the EOS token is kept, because evaluation harnesses always drop the last entry.
         """
         return [choice for choice in tokens if self._wanted.echo or choice.token not in self._request.eos_ids]
 

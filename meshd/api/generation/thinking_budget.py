@@ -22,7 +22,9 @@ from meshd.inference.text.detokenize import Detokenizer
 from meshd.inference.text.text import Text
 from meshd.inference.text.thoughts import ReasoningMarkers, ReasoningSplitter
 
-_MAX_TAG_TOKENS: Final = 32  # A reasoning tag takes at most this many tokens, even at one byte per token.
+# Reasoning may exceed its budget by this many tokens to finish a partial tag, which is enough even at one byte per
+# token.
+_MAX_TAG_TOKENS: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +137,7 @@ class _BudgetedEvents:
                 yield events
 
     def _rest(self) -> GenerationRequest:
-        """Return the request that continues the answer after the tokens generated so far."""
+        """Return the request that continues the response after the tokens generated so far."""
         deadline_s = self._request.deadline_s
         if deadline_s is not None:
             deadline_s = max(0.0, self._began + deadline_s - trio.current_time())
@@ -167,7 +169,10 @@ class _BudgetedEvents:
         return tuple(kept)
 
     def _report(self, reports: Sequence[Finished]) -> Finished:
-        """Merge the reports of all generations. The last one has no route if the closing tag reached the token limit."""
+        """Merge the final reports of the generations before and after the reasoning cutoff.
+
+        The last report lists no pipeline stages if the closing tag used up the token limit.
+        """
         first = reports[0]
         last = next((report for report in reversed(reports) if report.route), first)
         reason = reports[-1].reason

@@ -14,7 +14,7 @@ from typing import Final
 
 from meshd.errors import Busy
 
-OWNER: Final = ""  # This is the tenant name of the room's own API key.
+OWNER: Final = ""  # This is the tenant name of the cluster's owner, who uses the cluster's own API key.
 _OWNER_RESERVE_DIVISOR: Final = 8  # One eighth of each budget is reserved for the owner.
 
 

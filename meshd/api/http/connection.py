@@ -180,7 +180,8 @@ class Outgoing:
         while view:
             self._transport.write(view[:_WRITE_BYTES])
             view = view[_WRITE_BYTES:]
-            if self._transport.pending:  # This is rare, because a token event fits in any socket buffer.
+            # The socket buffer is full. That is rare, because a token event fits in any socket buffer.
+            if self._transport.pending:
                 self._torn = bool(view)  # If the drain is cancelled, the remaining data is lost.
                 await self._drain()
         self._torn = False
@@ -194,7 +195,10 @@ class Outgoing:
             self.blocked_since = None
 
     def give_up(self) -> None:
-        """Make the blocked write time out now. Later writes do too, since this one may have just completed."""
+        """Make the blocked write time out immediately.
+
+        Later writes that block also time out, because the current write may just have completed.
+        """
         self.blocked_since = None
         self._writing.deadline = -math.inf
         self._write_s = 0.0
@@ -204,13 +208,18 @@ class Outgoing:
 
 _log = logging.getLogger(__name__)
 
+# One socket read returns at most this many bytes.
 _READ_BYTES = 64 * 1024
 _READ_AHEAD_BYTES = 64 * 1024  # A client that pipelines more than this many bytes during a response is disconnected.
+# A TLS handshake starts with these bytes.
 _TLS_HANDSHAKE = b"\x16\x03"
 _EVICTION_GRACE_S = 0.25  # A client that stalls for longer than this may lose its connection slot.
-_RESERVE_HEADER_TIMEOUT_S = 2.0  # Connections on a reserve slot have this shorter header timeout.
+# This shorter header timeout applies to connections that were accepted while all regular slots were taken.
+_RESERVE_HEADER_TIMEOUT_S = 2.0
 _KEY_RECHECK_INTERVAL_S = 1.0  # A running request's API key is revalidated at this interval.
-_CHUNKS_PER_CHECKPOINT = 32  # Yield to the event loop this often, because one read may hold thousands of tiny chunks.
+# The body reader yields to the event loop after this many HTTP chunks, because one read may hold thousands of tiny
+# chunks.
+_CHUNKS_PER_CHECKPOINT = 32
 ERROR_WRITE_S = 1.0  # This is the timeout for sending the error that aborts a response.
 
 
@@ -235,7 +244,7 @@ class Application(Protocol):
     """The interface through which the HTTP server gets each request's handler and response style."""
 
     def style(self, head: Request) -> ResponseStyle:
-        """Return the style of the response. Called before `plan`; never raises."""
+        """Return the error format and extra headers for the response. This is called before `plan`, and must not raise."""
         ...
 
     def plan(self, head: Request, authority: str | None) -> RequestPlan:
@@ -311,7 +320,8 @@ class Connection:
         self._live = False
         self._first = True  # This is true until the first request arrives.
         self.idle_since: float | None = None
-        self._due: float | None = None  # A well-behaved client sends its next data by this time.
+        # The connection may be evicted if the client has not sent its next data by this time.
+        self._due: float | None = None
 
     def finish(self, end_by: float = math.inf) -> None:
         """Close the connection after the current response, or immediately if it is idle.
@@ -329,7 +339,7 @@ class Connection:
             self._waiting.deadline = min(self._waiting.deadline, trio.current_time() + self._first * _EVICTION_GRACE_S)
 
     def is_evictable(self, now: float) -> bool:
-        """True if the connection can be evicted: it is between requests, or its client is late in sending or in reading."""
+        """Whether the connection can be evicted, because it is idle or its client has stalled while sending or reading."""
         if (due := self._client_due) is not None:
             return now > due
         return self.idle_since is not None and (not self._first or now - self.idle_since > _EVICTION_GRACE_S)
@@ -350,7 +360,7 @@ class Connection:
         return self.idle_since or self._client_due or 0.0
 
     def drop(self) -> None:
-        """Evict an idle or late connection to free its slot."""
+        """Evict this idle or stalled connection to free its slot."""
         self.finish()
         self.dropped, self._due = True, None
         self._waiting.cancel()
@@ -488,7 +498,7 @@ class Connection:
             self.idle_since = None
 
     async def _read_body(self, limit: int, headers: dict[str, str], grow: Callable[[int], None]) -> bytes:
-        """Read a request's body of at most ``limit`` bytes. ``grow`` charges them to the memory budget of all bodies."""
+        """Read a request body of at most ``limit`` bytes. ``grow`` is called to reserve memory for each chunk."""
         too_large = PayloadTooLarge(f"the body is larger than the {limit} bytes allowed here")
         if int(headers.get("content-length", "0")) > limit:
             raise too_large
@@ -603,7 +613,7 @@ class Connection:
             await trio.sleep_forever()
 
     async def _refuse(self, out: Outgoing, error: MeshdError) -> None:
-        """Send the error. If the client is still sending, close in a way that lets it read the answer first."""
+        """Send an error response. If the client is still sending, delay the close so that it can read the response."""
         if out.started:
             raise _ClientDisconnected
         unread = self._h11.their_state is not h11.DONE
@@ -620,7 +630,7 @@ class Connection:
 
 
 async def _guarded(plan: RequestPlan, request: Request, out: Outgoing) -> bool:
-    """Run the handler and send its response or error; False if the connection can no longer be used."""
+    """Run the handler and send its response or error. Return False if the connection can no longer be used."""
     try:
         response = await plan.answer(request, out)
         if response is None:
@@ -630,7 +640,7 @@ async def _guarded(plan: RequestPlan, request: Request, out: Outgoing) -> bool:
         return True
     except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
         return False
-    except Exception as error:  # noqa: BLE001 - a handler's bug ends its own request only
+    except Exception as error:  # noqa: BLE001 - A bug in a handler must fail only its own request.
         ours = leaf_error(error)
         if ours is None:
             _log.exception("request %s to %s failed", request.request_id, request.path)

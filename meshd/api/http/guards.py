@@ -26,7 +26,7 @@ from dataclasses import dataclass, field, replace
 
 from meshd import user_text
 from meshd.api.http.message import Headers, Request
-from meshd.api.http.message import Right as Right  # noqa: PLC0414 - routes are declared with it
+from meshd.api.http.message import Right as Right  # noqa: PLC0414 - This is re-exported for route declarations.
 from meshd.chain.steps import LOCAL_USER
 from meshd.errors import Forbidden, Unauthorized, UsageError
 from meshd.system.socket_owner import ROOT
@@ -42,15 +42,17 @@ _PROXY_HEADER_PREFIXES = (
 )
 # The dashboard sends this header. Other sites cannot send it unless their CORS preflight is allowed.
 _DASHBOARD_HEADER = "x-mesh-page"
+# This matches a comma-separated list of header names that is safe to echo in a CORS response.
 _HEADER_NAMES = re.compile(r"[\w, -]+", re.ASCII)
 # This pattern matches Tailscale's DEVICE.TAILNET.ts.net names, where a duplicate device name gets a suffix such as
 # "-1". Only Tailscale controls what these names resolve to.
 _MAGIC_DNS = re.compile(r"([a-z0-9-]{1,63})\.[a-z0-9-]{1,63}\.ts\.net")
+# This matches an Origin value that is safe to echo in a CORS response.
 _ORIGIN = re.compile(r"[!-~]{1,300}")
 
 
 class KeyRefused(Unauthorized):
-    """The 401 for a missing or wrong API key, with the challenge that makes browsers and curl ask for one."""
+    """The HTTP 401 error for a missing or wrong API key. Its WWW-Authenticate headers ask the client for a key."""
 
     headers: Headers = (("WWW-Authenticate", 'Basic realm="meshd", charset="UTF-8"'), ("WWW-Authenticate", "Bearer"))
 
@@ -95,7 +97,10 @@ def _own_host(host: str, names: frozenset[str]) -> bool:
 
 
 def check_origin(request: Request, *, allowed: bool) -> None:
-    """Raise Forbidden for a cross-origin request unless it is ``allowed``. Pages must send JSON, which forms cannot."""
+    """Raise Forbidden for a cross-origin request unless it is ``allowed``.
+
+    Requests from web pages other than GET and HEAD must also have a JSON content type, which HTML forms cannot send.
+    """
     headers = request.headers
     origin = headers.get("origin")
     if origin is None:
@@ -131,7 +136,10 @@ def _is_own_page(headers: Mapping[str, str]) -> bool:
 
 
 def _is_proxied(headers: Mapping[str, str]) -> bool:
-    """True if a proxy has added a header, or has replaced the Host of our own page."""
+    """Whether the request came through a proxy.
+
+    That is the case if it has a proxy header, or if it comes from the dashboard but its Host differs from its Origin.
+    """
     return any(name.startswith(_PROXY_HEADER_PREFIXES) for name in headers) or (
         _is_own_page(headers) and _is_foreign(headers)
     )
@@ -243,7 +251,7 @@ class Access:
         return next(filter(None, map(self._find, given_keys(request.headers))), None)
 
     def tenants(self) -> list[str]:
-        """Return the tenants of the keys that are valid now."""
+        """Return the tenant name of each API key that is currently valid."""
         return [key.tenant for key in self.valid_keys()]
 
     def valid_keys(self) -> tuple[ApiKey, ...]:
@@ -280,7 +288,7 @@ def given_keys(headers: Mapping[str, str]) -> list[str]:
 
 
 def _authorization(headers: Mapping[str, str]) -> str | None:
-    """Return the Bearer token or Basic password. An unreadable one gives "", which matches no key."""
+    """Return the Bearer token or the Basic password. Malformed credentials give an empty string, which matches no key."""
     scheme, _, value = headers.get("authorization", "").strip().partition(" ")
     if scheme.lower() == "bearer":
         return value.strip()
@@ -320,7 +328,8 @@ class Guards:
         A valid API key skips the Host check, because a DNS rebinding attacker has no key.
         """
         keyed = self.access.key_of(request) is not None
-        # Through a proxy a caller without a key gets only what is public, such as the page that asks for the key.
+        # A proxied request without an API key can skip the Host check, because it can reach only public routes, such as
+        # the page that asks for the key.
         harmless = _is_proxied(request.headers) and not (self.access.open_read or self.access.open_all)
         if not (keyed or harmless):
             check_host(request, authority, self.names)
@@ -348,9 +357,9 @@ class Guards:
         )
 
     def _names_origin(self, request: Request) -> bool:
-        """Whether the request's origin is among those that are allowed by name.
+        """Whether the request's origin matches an ``--allow-origin`` value other than ``*``.
 
-        ``host:*`` includes the default port, which browsers leave out.
+        The pattern ``host:*`` also matches the default port, which browsers omit.
         """
         origin = request.headers.get("origin", "").lower()
         return any(

@@ -26,13 +26,16 @@ from meshd.api.http.message import Request
 from meshd.errors import CallerError
 from meshd.vocabulary import MB
 
+# All parsed request bodies together may use this much memory.
 PARSED_BUDGET_BYTES: Final = 256 * MB
 _SMALL_BYTES: Final = 8 * 1024  # Bodies up to this size parse in under a millisecond, so they are not throttled.
+# The server pauses for this long per megabyte before it parses a large body, so that token streams keep flowing.
 _PAUSE_S_PER_MB: Final = 0.1
 _MAX_SIZE_BASED_PAUSE_S: Final = 0.05
 _MAX_LOAD_BASED_PAUSE_S: Final = 1.0
-_PIECE_BYTES: Final = 256 * 1024  # Scanning a chunk of this size takes under a millisecond.
-# The backslash is included, because JSON may escape the line breaks, / and + in base64.
+# Bodies are scanned for base64 data in chunks of this size, each of which takes under a millisecond.
+_PIECE_BYTES: Final = 256 * 1024
+# These characters can occur in base64 data. The backslash is included, because JSON may escape line breaks, / and +.
 _BASE64: Final = f"{string.ascii_letters}{string.digits}+/=-_\\".encode()
 # After six characters without a backslash, a string can be split without breaking a JSON escape.
 _AFTER_ESCAPES: Final = re.compile(rb"[^\\]{6}")

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 Headers = tuple[tuple[str, str], ...]
 
+# A client's X-Request-Id is used only if it matches this pattern.
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._:-]{1,128}\Z")
 _BAD_ESCAPE = re.compile(r"%(?![0-9A-Fa-f]{2})")
 
@@ -39,7 +40,7 @@ SECURITY_HEADERS: Headers = (
 
 
 class Right(IntEnum):
-    """The access level that a route needs; each includes those before it."""
+    """The access level that an HTTP route requires. Each level includes the lower ones."""
 
     NONE = 0
     READ = 1
@@ -90,7 +91,7 @@ class Request:
         return "https" if self.certificate or self.exposed else "http"
 
     def later(self, seconds: float) -> Request:
-        """Return a copy that has waited ``seconds`` longer."""
+        """Return a copy of the request with ``seconds`` added to its waiting time."""
         return replace(self, waited_s=self.waited_s + seconds)
 
 
@@ -171,7 +172,10 @@ def json_response(document: Any, *, status: int = 200, headers: Headers = ()) ->
 
 
 def error_response(error: MeshdError, *, beside: Mapping[str, Any] = MappingProxyType({})) -> Response:
-    """Return the error document with its status, headers and Retry-After, if known. ``beside`` adds top-level fields."""
+    """Convert an error to a JSON response with the error's status and headers, including any Retry-After.
+
+    ``beside`` holds additional top-level fields for the body.
+    """
     retry = getattr(error, "retry_after_s", None)
     more: Headers = (("Retry-After", str(max(1, math.ceil(retry)))),) if retry is not None else ()
     headers = (*more, *getattr(error, "headers", ()))

@@ -28,6 +28,7 @@ _log = logging.getLogger(__name__)
 
 # A request waits this long for a connection slot. Stalled connections become evictable in a quarter of this time.
 _SLOT_TIMEOUT_S = 1.0
+# A waiting request checks for a free connection slot at this interval.
 _POLL_S = 0.05
 
 _BIND_ERROR_MESSAGES = {
@@ -38,7 +39,7 @@ _BIND_ERROR_MESSAGES = {
 
 
 async def listen(endpoints: Sequence[Endpoint], flag: str = "--http") -> list[trio.SocketListener]:
-    """Bind every endpoint or none. Raises LocalError naming the address, the port and the flag."""
+    """Listen on all ``endpoints``. If one fails, close the others and raise LocalError, naming the address and ``flag``."""
     listeners: list[trio.SocketListener] = []
     try:
         for endpoint in endpoints:
@@ -54,7 +55,7 @@ async def _bind(endpoint: Endpoint, flag: str) -> list[trio.SocketListener]:
     try:
         return list(await trio.open_tcp_listeners(endpoint.port, host=endpoint.host))
     except OSError as error:
-        # A name that resolves to several addresses fails as a group; the first member is the cause.
+        # If a host name resolves to several addresses, the errors arrive as an exception group. Report the first one.
         cause: BaseException = error
         while isinstance(cause.__cause__, BaseException):
             cause = cause.__cause__
@@ -66,7 +67,7 @@ async def _bind(endpoint: Endpoint, flag: str) -> list[trio.SocketListener]:
 
 
 class HttpServer:
-    """Serves an application on listeners until `run` is cancelled or `shutdown` called. With ``tls``, they also speak HTTPS."""
+    """Serves an application until `run` is cancelled or `shutdown` is called. With ``tls``, the listeners also accept HTTPS."""
 
     def __init__(
         self,
@@ -82,7 +83,7 @@ class HttpServer:
         self._is_only_address = tls is not None and not any(endpoint.is_any for endpoint in self.endpoints)
         self._limits = limits or HttpLimits()
         self._bodies = Budget(self._limits.all_bodies_bytes, "request bodies")
-        # The owner's requests do not count against this budget.
+        # Requests from the cluster's owner do not count against this connection quota.
         self._slots = Budget(self._limits.connections, "connections")
         self._connections: set[Connection] = set()
         self._accepting = trio.CancelScope()
@@ -137,13 +138,13 @@ class HttpServer:
             connection.finish(end_by)
 
     def _take_place(self) -> bool:
-        """Take a regular slot, evicting an idle or late connection if necessary."""
+        """Try to take a regular connection slot, evicting an idle or stalled connection if necessary."""
         placed = [connection for connection in self._connections if not connection.crowded]
         taken = sum(not connection.dropped for connection in placed)
         return taken < self._limits.connections or self._drop_one(placed)
 
     def _drop_one(self, among: Iterable[Connection]) -> bool:
-        """Evict the connection that has been idle or late the longest. Its client can reconnect."""
+        """Evict the connection that has been idle or stalled the longest. Its client can reconnect."""
         now = trio.current_time()
         evictable = [connection for connection in among if connection.is_evictable(now)]
         if evictable:
@@ -151,7 +152,7 @@ class HttpServer:
         return bool(evictable)
 
     async def _place(self) -> bool:
-        """Take a slot for a pending request, waiting until silent connections can be evicted."""
+        """Try to take a connection slot for a pending request, waiting briefly for an idle connection to become evictable."""
         give_up = trio.current_time() + _SLOT_TIMEOUT_S
         while not self._take_place():
             silent = any(connection.waits for connection in self._connections if not connection.crowded)
@@ -185,7 +186,7 @@ class HttpServer:
             connection.finish(self._everything.deadline - ERROR_WRITE_S)
         try:
             await connection.run()
-        except Exception:  # noqa: BLE001 - one connection must not end the server
+        except Exception:  # noqa: BLE001 - An error in one connection must not stop the server.
             _log.exception("a connection ended in an internal error")
         finally:
             self._connections.discard(connection)

@@ -77,6 +77,7 @@ OPENAI_ERRORS: Final = ErrorFormat(lambda error, _status: {"error": error}, _err
 # client loses the oldest events and receives their count (``lost``).
 
 QUEUE_EVENTS = 256
+# An idle /events stream sends a keep-alive at this interval.
 KEEP_ALIVE_S = 15.0
 
 
@@ -96,7 +97,7 @@ class EventQueue:
         self._there.set()
 
     async def take(self) -> list[Mapping[str, Any]]:
-        """Wait for events and return all that are queued. Begins with a ``lost`` event if some were lost."""
+        """Wait for events and return all queued ones. If the queue overflowed, a ``lost`` event with the count comes first."""
         await self._there.wait()
         self._there = trio.Event()
         taken = list(self._events)
@@ -108,7 +109,7 @@ class EventQueue:
 
 
 async def stream_events(log: EventLog, request: Request, writer: Writer) -> None:
-    """Send events until the client leaves."""
+    """Stream the node's event log to the client until it disconnects."""
     last = _last(request)
     queue = EventQueue()
     for event in log.recent[-last:] if last else ():
@@ -149,16 +150,25 @@ def _last(request: Request) -> int:
 # after `PAD_AFTER_S`. `Outgoing.respond` then completes the response.
 
 HEADER: Final = "x-mesh-beat"
+# This is the keep-alive interval for clients that request fast heartbeats with the header above.
 BEAT_S: Final = 0.25
+# This is the default keep-alive interval.
 QUIET_S: Final = 10.0
+# While heartbeats are paused because this node is isolated from its peers, the isolation is rechecked at this interval.
 ISOLATION_POLL_S: Final = 0.1
-PAD_AFTER_S: Final = 45.0  # Most proxies time out after 60 s.
-PADDING: Final = b" "  # A newline would break Ollama's Go client, which parses each line as JSON.
+# A non-streaming response starts to send keep-alive spaces after this long, because most proxies time out after 60 s.
+PAD_AFTER_S: Final = 45.0
+# A non-streaming response uses a space as its keep-alive. A newline would break Ollama's Go client, which parses each
+# line as JSON.
+PADDING: Final = b" "
 _PADDED_HEADERS: Final = (("Content-Type", "application/json"), ("X-Accel-Buffering", "no"))
 
 
 class _KeepAliveWriter:
-    """A `Writer` that sends keep-alives while idle. If it has already sent a status line, the handler's is dropped."""
+    """A `Writer` that sends keep-alives while the stream is idle.
+
+    If a keep-alive has already started the response, the handler's own status and headers are dropped.
+    """
 
     def __init__(self, writer: Writer, every_s: float, deaf: Callable[[], bool]) -> None:
         self._writer = writer
@@ -226,7 +236,7 @@ class _PaddingWriter:
         await self._writer.send(data)
 
     async def beat(self) -> None:
-        """Send spaces until the document begins. Raises the writer's error after a disconnect."""
+        """Send keep-alive spaces until the handler starts its response. Raises the writer's error after a disconnect."""
         await trio.sleep(PAD_AFTER_S)
         while True:
             async with self._lock:
@@ -238,7 +248,7 @@ class _PaddingWriter:
             await trio.sleep(QUIET_S)
 
     async def rest(self) -> None:
-        """Wait for the current write, then block further spaces."""
+        """Wait for the current write to finish, and prevent any further keep-alive spaces."""
         await self._lock.acquire()
 
 
@@ -280,7 +290,7 @@ async def _kept_alive(
         nursery.start_soon(beat)
         try:
             response = await run(beating_writer)
-        except Exception as error:  # noqa: BLE001 # re-raised unwrapped, outside the nursery
+        except Exception as error:  # noqa: BLE001 - The error is re-raised unwrapped, outside the nursery.
             failure = error
         await beating_writer.rest()
         nursery.cancel_scope.cancel()

@@ -29,7 +29,10 @@ class ServerCertificate:
 
     @classmethod
     def load(cls, der: bytes, chain: Path, key: Path) -> ServerCertificate:
-        """Load a chain that begins with ``der``, and its key. Raises OSError, which includes ssl's errors."""
+        """Load a certificate chain and its private key. ``der`` is the chain's first certificate.
+
+        Raises OSError, which includes `ssl.SSLError`.
+        """
         context = _context()
         # Without a password argument, OpenSSL would prompt on the terminal.
         context.load_cert_chain(chain, key, password="")
@@ -56,9 +59,9 @@ class TlsAcceptor:
         self._problem = ""
 
     async def accept(self, stream: trio.SocketStream, client: str, local: str) -> tuple[TlsTransport, bytes] | None:
-        """Return the encrypted stream and its certificate in DER; None for a client that speaks plain HTTP.
+        """Perform the TLS handshake, and return the encrypted stream and the server's certificate in DER.
 
-        Raises trio.BrokenResourceError.
+        Returns None if the client uses plain HTTP. Raises trio.BrokenResourceError.
         """
         try:
             if await stream.socket.recv(1, socket.MSG_PEEK) != _HANDSHAKE:

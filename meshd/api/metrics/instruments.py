@@ -60,7 +60,7 @@ _BATCH_SIZE_BUCKETS: Final = (1, 2, 4, 8, 16, 32, 64, 128)
 
 
 class Instruments:
-    """One node's metrics. ``/metrics`` prints `series`."""
+    """The counters and histograms of one node, which ``/metrics`` exports."""
 
     def __init__(self) -> None:
         self._requests()
@@ -134,7 +134,7 @@ class Instruments:
         )
 
     def event(self, event: Mapping[str, Any]) -> None:
-        """Count an event of the event log."""
+        """Update the counters for a new entry in the event log."""
         name = str(event["ev"])
         self.events.add(name)
         if name == "suspect":
@@ -145,9 +145,9 @@ class Instruments:
             self.model_changes[name].add(event["model"], event["why"])
 
     def step(self, run: Run, ran: Ran | MeshdError) -> None:
-        """Record the metrics of one step of the chain.
+        """Record the metrics of one forward pass through this node's pipeline stage.
 
-        Positions within the prompt count as prefill, also when they are replayed.
+        Positions within the prompt count as prefill, even when they are replayed after a failover.
         """
         if isinstance(ran, MeshdError):
             self.refused.add(ran.code)

@@ -26,7 +26,8 @@ class CounterSeries:
 class HistogramSeries:
     """A Prometheus histogram.
 
-    ``counts[labels][i]`` values were above ``bounds[i - 1]`` and at most ``bounds[i]``. The last count has no bound.
+    ``counts[labels][i]`` is the number of observations above ``bounds[i - 1]`` and at most ``bounds[i]``. The last
+    bucket has no upper bound.
     """
 
     def __init__(self, name: str, text: str, *labels: str, bounds: Sequence[float]) -> None:

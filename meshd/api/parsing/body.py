@@ -41,14 +41,15 @@ from meshd.models.presets import NO_PRESET, Preset
 from meshd.user_text import parse_keep_alive
 from meshd.vocabulary import ModelSpec
 
-_CHARS_PER_TOKEN = 8  # This is a generous estimate, twice the ratio of typical text.
+# Token counts are estimated with this many characters per token, which is twice the ratio of typical text.
+_CHARS_PER_TOKEN = 8
 # PDF extraction stops at this many characters per context token, which overflows the context even for padded tables.
 _PDF_CHARS_PER_TOKEN = 16
 
 
 @dataclass(frozen=True, slots=True)
 class EntryModel:
-    """The tokenizer, model spec and attachment readers that this node needs to run a request as its entry."""
+    """The tokenizer, model spec and attachment readers that a node needs to coordinate a request (as its entry node)."""
 
     text: Text
     spec: ModelSpec
@@ -57,7 +58,8 @@ class EntryModel:
     tenant: str = ""
     pdfs: PdfService = field(default_factory=PdfService)
     preset: Preset = NO_PRESET
-    # This is true if `Offer.reads_markup` is set on every node that the request could fail over to.
+    # This is true if every node that the request could fail over to supports the chat template's own control tokens in
+    # grammars (`Offer.reads_markup`).
     reads_markup: bool = True
 
 
@@ -204,7 +206,8 @@ async def _prompt(
     render = partial(owner.text.chat, continue_final=is_continued(fields), limit=owner.spec.context)
     if pictures := await owner.pictures.ids(owner.text):
         render = partial(render, verbatim=pictures)
-    # Most templates drop earlier reasoning, so its length is no reason to reject. Strip it if it cannot fit.
+    # Strip the reasoning of earlier turns if it cannot fit in the context. Most templates drop it anyway, so its length
+    # must not cause the request to be rejected.
     if sum(len(message.get("reasoning_content", "")) for message in messages) > _CHARS_PER_TOKEN * owner.spec.context:
         messages = [{key: message[key] for key in message if key != "reasoning_content"} for message in messages]
     uses_tools = tools or any(message["role"] == "tool" or "tool_calls" in message for message in messages)

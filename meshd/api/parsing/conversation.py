@@ -18,12 +18,15 @@ from meshd.errors import CallerError, ContextLengthExceeded, UnsupportedParamete
 from meshd.inference.text.tool_formats import ChatMessage
 
 MAX_MESSAGES: Final = 4096
-# Total extracted text is limited, because a small PDF can expand to megabytes and a request can repeat it.
+# This limits the total text extracted from a request's files, because a small PDF can expand to megabytes and a request
+# can repeat it.
 MAX_DOCUMENT_CHARS: Final = 16 << 20
 ROLES: Final = ("system", "user", "assistant", "developer", "tool")
 _REASONING_BLOCK_TYPES: Final = ("thinking", "reasoning")
+# Claude Code adds a billing line with this prefix to its system prompt.
 _BILLING: Final = "x-anthropic-billing-header:"
-# Some gateways join blocks without a line break, so the line ends with its last NAME=VALUE.
+# This matches the whole billing line. Some API gateways join text blocks without a line break, so the match ends after
+# the last NAME=VALUE pair.
 _BILLING_LINE: Final = re.compile(rf"^{_BILLING}(?:(?: *+[\w.-]++=[^;\s]*+;?)++ *|.*)[\r\n]*", re.MULTILINE)
 
 

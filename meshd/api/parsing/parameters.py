@@ -21,8 +21,12 @@ from meshd.errors import CallerError, UnsupportedParameter
 from meshd.inference.text.text import EFFORTS, TemplateFacts
 from meshd.inference.text.tool_formats import HARMONY
 
-MAX_TOKENS: Final = 1_000_000  # This is larger than any context, so it also stands for "no limit".
-MAX_COUNT: Final = 2**32 - 1  # Some clients send their largest integer to mean "no limit".
+# Token counts in requests are capped at this value. It exceeds any context length, so it also stands for "no limit".
+MAX_TOKENS: Final = 1_000_000
+# This is the largest token count that a request may contain. Some clients send their largest integer to mean "no
+# limit".
+MAX_COUNT: Final = 2**32 - 1
+# These constants limit the number of stop strings in a request, and the length of each.
 MAX_STOPS: Final = 1024
 MAX_STOP_CHARS: Final = 1024
 PENALTIES: Final = ("presence_penalty", "frequency_penalty", "repetition_penalty")
@@ -33,8 +37,8 @@ THINKING_BUDGET: Final = "thinking_budget"  # `read_parameters` normalises all t
 PLAIN_IF_BASE: Final = {"meshd_translated_from": "/api/generate"}
 # This ``metadata`` value marks ``max_tokens`` as an API default, which the model's preset may override.
 DEFAULT_LIMIT: Final = {"meshd_max_tokens": "default"}
-# This ``thinking`` value disables reasoning if the chat template supports that. Other models' reasoning is not
-# truncated.
+# This ``thinking`` value disables reasoning only if the chat template has a switch for it. A model without a switch
+# still reasons at full length.
 SWITCH_OFF_ONLY: Final = {"type": "disabled", "budget_tokens": -1}
 BUDGET_PARAMETERS: Final = (
     THINKING_BUDGET,
@@ -45,10 +49,10 @@ BUDGET_PARAMETERS: Final = (
 )
 # At most this many unknown fields are reported, because proxies accept only about 4 kB of headers.
 _MAX_UNKNOWN: Final = 24
+# This matches the characters that are replaced when a field name is reported in an HTTP header.
 _NOT_IN_HEADER: Final = re.compile(r"[^\w.-]", re.ASCII)
-_OUTPUT_FORMAT_PARAMETERS: Final = frozenset(
-    {"tools", "tool_choice", *STRUCTURE_PARAMETERS}
-)  # The `answer_form` module handles these.
+# These parameters constrain the output format. The `answer_form` module handles them.
+_OUTPUT_FORMAT_PARAMETERS: Final = frozenset({"tools", "tool_choice", *STRUCTURE_PARAMETERS})
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,13 +114,15 @@ def read_max_tokens(fields: Fields, *names: str, least: int = 1) -> int | None:
 
 
 def _stops(fields: Fields, name: str) -> tuple[str, ...]:
-    stops = tuple(filter(None, fields.strings(name, MAX_STOPS)))  # Empty strings come from blank form fields.
+    # Empty stop strings, which come from blank form fields, are dropped.
+    stops = tuple(filter(None, fields.strings(name, MAX_STOPS)))
     if any(len(stop) > MAX_STOP_CHARS for stop in stops):
         raise CallerError(f"a stop string may have at most {MAX_STOP_CHARS} characters", param=fields.param(name))
     return stops
 
 
-# The first four are clamped, as in llama-server. The bounds are those of `Sampling`.
+# This maps each supported parameter to its validator. The first four are clamped instead of rejected, as in
+# llama-server. The bounds match those of `Sampling`.
 _SUPPORTED: Final[Mapping[str, Callable[[Fields, str], Any]]] = {
     "temperature": _clamped(0.0, 100.0),
     "top_p": _clamped(0.0, 1.0),
@@ -141,7 +147,7 @@ def supported(fields: Fields, name: str, default: Any) -> Any:
 def with_model_defaults(fields: Fields, defaults: Mapping[str, int | float]) -> Fields:
     """Fill in the model's defaults for the sampling parameters that a request omits.
 
-    Invalid defaults are skipped, and temperature 0 stays plain greedy.
+    Invalid defaults are skipped. A request with temperature 0 gets no defaults, so that it uses pure greedy decoding.
     """
     changes: dict[str, Any] = {}
     for name, value in () if _is_greedy(fields) else defaults.items():
@@ -154,7 +160,7 @@ def with_model_defaults(fields: Fields, defaults: Mapping[str, int | float]) -> 
 
 @dataclass(frozen=True, slots=True)
 class _ParameterAlias:
-    """An alias of the supported parameter ``of``."""
+    """The rule for a parameter that is an alias. ``of`` names the supported parameter that it stands for."""
 
     of: str
 
@@ -166,16 +172,20 @@ class _Reasoning:
 
 @dataclass(frozen=True, slots=True)
 class _Refused:
-    """A parameter that is rejected with a 400, unless its value has no effect or it is in `Dialect.reads`."""
+    """The rule for a parameter that is rejected with HTTP 400.
+
+    It is accepted if ``harmless`` returns true for its value, or if the route handles it itself (`Dialect.reads`).
+    """
 
     harmless: Callable[[Any], bool]
 
 
 @dataclass(frozen=True, slots=True)
 class _Ignored:
-    """A parameter that is ignored.
+    """The rule for a parameter that is ignored and reported in ``X-Mesh-Ignored``.
 
-    It is listed in ``X-Mesh-Ignored``, unless the value is harmless or no value would affect this request (``matters``).
+    It is not reported if ``harmless`` returns true for its value, or if ``matters`` returns false because no value
+    would affect this request.
     """
 
     harmless: Callable[[Any], bool]
@@ -277,6 +287,7 @@ _NO_EFFECT_PARAMETERS: Final = (
         | {"include", "client_metadata", "stream_options", "cache_control"}
     )
 )
+# These request fields are never reported as unknown.
 _KNOWN: Final = frozenset(
     {*_SUPPORTED, *_PARAMETER_RULES}
     # The route handlers read these fields.
@@ -394,7 +405,7 @@ def _is_strict_unforced(fields: Fields) -> bool:
 
 
 def _given(fields: Fields, dialect: Dialect) -> Iterator[tuple[str, _Row, Any]]:
-    """Yield the name, the row in the parameter table and the value of each listed parameter that a request sets."""
+    """Yield (name, rule, value) for each parameter in the request that has a handling rule."""
     for name, row in _PARAMETER_RULES.items():
         if fields.given(name) and name not in dialect.reads:
             yield name, row, int_if_whole(fields.get(name))
@@ -467,7 +478,7 @@ def _turns_reasoning_off(options: Mapping[str, Any]) -> bool:
 def _off_without_switch(template: TemplateFacts) -> dict[str, Any]:
     """Return the variables that disable reasoning in a chat template that has no on/off flag."""
     budget = {THINKING_BUDGET: 0} if THINKING_BUDGET in template.variables else {}
-    # Harmony's template prints any effort, but its models were not trained on "none".
+    # The Harmony template of GPT-OSS accepts any reasoning effort, but the models were not trained on "none".
     knows_none = "none" in template.efforts and template.tools != HARMONY
     return {**budget, **(template.effort_variables("none") if knows_none else {})}
 
@@ -511,7 +522,10 @@ def _take_reasoning(value: Any, template: TemplateFacts, variables: dict[str, An
 
 
 def _reasoning(value: Any) -> dict[str, Any]:
-    """Map a reasoning option (a switch, an effort, a token budget or an object with one) to known template variables."""
+    """Convert the value of a reasoning option to chat template variables.
+
+    The value may be an on/off flag, an effort level, a token budget, or an object that contains these.
+    """
     if isinstance(value, dict):
         budget = next((int(value[name]) for name in _NESTED_BUDGETS if _is_count(value.get(name))), None)
         switch = next((value[name] for name in ("effort", "type", "enabled") if value.get(name) is not None), None)
@@ -528,9 +542,11 @@ def _reasoning(value: Any) -> dict[str, Any]:
 
 
 _EFFORT: Final = "reasoning_effort"
+# These values of a reasoning option turn reasoning on or off.
 _SWITCH_WORDS: Final = ("enabled", "disabled")
+# These values of a reasoning option keep the model's default behaviour.
 _DEFAULT_WORDS: Final = ("", "auto", "adaptive", "default")
 REASONING_WORDS: Final = (*EFFORTS, *_SWITCH_WORDS, *_DEFAULT_WORDS)
 _REASONING_SWITCHES: Final = ("enable_thinking", "thinking")
-# Anthropic uses the first name, and OpenRouter uses the second.
+# These keys hold the token budget inside a reasoning object. Anthropic uses the first, and OpenRouter uses the second.
 _NESTED_BUDGETS: Final = ("budget_tokens", "max_tokens")

@@ -1,4 +1,7 @@
-"""Applies a model's preset (`models/presets.py`) to a request. Values in the request take precedence."""
+"""Applies a model's saved system prompt and parameters (its preset, see `models/presets.py`) to a request.
+
+Values in the request take precedence.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +35,14 @@ def parameters_of(preset: Preset) -> dict[str, Any]:
 def read_with_preset(
     fields: Fields, dialect: Dialect, template: TemplateFacts, preset: Preset
 ) -> tuple[Fields, tuple[str, ...]]:
-    """Read a request's parameters, and fill in the preset's for any that it sets neither by name nor by an alias."""
+    """Parse a request's parameters, and fill in the model's saved defaults (``preset``) for those that it omits.
+
+    A parameter counts as set if the request uses either its name or an alias.
+    """
     defaults = parameters_of(preset)
     if "temperature" in defaults:
         dialect = replace(dialect, temperature=defaults["temperature"])
-    # Presets follow Ollama's conventions, so their penalties also get its default window.
+    # Presets follow Ollama's conventions, so a penalty in a preset also gets Ollama's default repeat_last_n.
     if has_llama_penalty(fields) or not defaults.keys().isdisjoint(PENALTIES):
         defaults.setdefault("repeat_last_n", LLAMA_LAST_N)
     if "max_tokens" in defaults and fields.get("metadata") == DEFAULT_LIMIT:

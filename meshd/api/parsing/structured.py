@@ -11,11 +11,12 @@ from meshd.errors import CallerError, UnsupportedParameter
 from meshd.inference.engine import MAX_BIASES
 from meshd.inference.text.grammar import Subgrammar, literal
 
+# A choice constraint, such as guided_choice, may list at most this many strings.
 MAX_OPTIONS: Final = 4096
 
 
 def read_structure(fields: Fields) -> Subgrammar | None:
-    """Return the schema or grammar that the answer's content must match, if any. Raises CallerError."""
+    """Return the schema or grammar that the response's content must match, if any. Raises CallerError."""
     found = list(_structures(fields))
     if len(found) > 1:
         raise CallerError(f"give either {found[0].param} or {found[1].param}, not both", param=found[1].param)
@@ -82,6 +83,8 @@ def _choice(fields: Fields, name: str) -> Subgrammar:
 
 
 _Readers = Mapping[str, Callable[[Fields, str], Subgrammar]]
+# These tables map constraint names to parsers. `_NESTED` covers the keys of ``structured_outputs``, and `_TOP_LEVEL`
+# covers the request's own fields.
 _KINDS: Final[_Readers] = {"json": _schema, "regex": _regex, "choice": _choice, "grammar": _grammar}
 _NESTED: Final[_Readers] = {**_KINDS, "json_object": _any_object}
 _TOP_LEVEL: Final[_Readers] = {

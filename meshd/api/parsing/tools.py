@@ -14,7 +14,9 @@ from meshd.inference.text.tool_formats import TOOL_NAME
 from meshd.links.codec import pack
 
 MAX_TOOLS: Final = 512
-MAX_CALLS: Final = 4096  # This limit applies per conversation. More tool results would exceed the message limit anyway.
+# A conversation may contain at most this many tool calls. More tool results would exceed the message limit anyway.
+MAX_CALLS: Final = 4096
+# If a tool's schema uses only these keywords, it is safe to forbid additional properties in it.
 _PLAIN_OBJECT: Final = {"type", "properties", "required", "title", "description", "$defs", "$schema"}
 
 

@@ -52,7 +52,10 @@ def turn_starts(messages: Sequence[ChatMessage]) -> list[int]:
 
 
 def turn_group(first_fitting: int, last: int) -> range:
-    """Return the turns whose sizes `first_kept_turn` needs."""
+    """Return the indexes of the group of turns that contains the turn ``first_fitting``.
+
+    `first_kept_turn` needs the token counts of these turns.
+    """
     start = first_fitting - first_fitting % _GROUP_TURNS
     return range(start, min(start + _GROUP_TURNS, last))
 
@@ -64,10 +67,11 @@ def turn_text(turn: Sequence[ChatMessage]) -> str:
 
 
 def first_kept_turn(first_fitting: int, last: int, turn_tokens: Sequence[int], budget: int) -> int:
-    """Return the turn at which the shortened conversation starts.
+    """Return the index of the first turn to keep when a conversation is truncated.
 
-    The turns from ``first_fitting`` to ``last`` fit into ``budget`` tokens. ``turn_tokens`` has the sizes of the `turn_group`.
-    At least a third of the earlier turns that fit are kept, so steps are smaller where instructions or images fill the context.
+    The turns from ``first_fitting`` to ``last`` fit in ``budget`` tokens. ``turn_tokens`` holds the token count of each
+    turn in the `turn_group`. At least a third of the earlier turns that fit are kept, so fewer turns are dropped at a
+    time if the system prompt or images fill most of the context.
     """
     group_start = turn_group(first_fitting, last).start
     latest = last - math.ceil((last - first_fitting) / 3)
@@ -80,7 +84,10 @@ def first_kept_turn(first_fitting: int, last: int, turn_tokens: Sequence[int], b
 
 
 def _step_offsets(turn_tokens: Sequence[int], budget: int) -> Iterator[int]:
-    """Yield the offsets in a group at which steps start or end. A step has a quarter to a half of ``budget`` tokens."""
+    """Yield the offsets within a group of turns at which the conversation may be truncated.
+
+    Consecutive offsets are about a quarter to a half of ``budget`` tokens apart.
+    """
     start = 0
     yield start
     for end in range(1, len(turn_tokens) + 1):
@@ -91,7 +98,7 @@ def _step_offsets(turn_tokens: Sequence[int], budget: int) -> Iterator[int]:
 
 
 def from_cut(messages: Sequence[ChatMessage], cut: int) -> list[ChatMessage]:
-    """Return the messages that stay when the conversation is cut at ``cut``."""
+    """Drop the messages before the index ``cut``, except for system prompts and the last user message."""
     question = _last_user_index(messages)
     return [message for at, message in enumerate(messages) if at >= cut or at == question or is_instruction(message)]
 

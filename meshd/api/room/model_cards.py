@@ -21,7 +21,8 @@ _FAMILY: Final = (
     # real name.
     "mesh"
 )
-_NEVER_EXPIRES_UNIX_S: Final = 7_258_118_400  # This timestamp is in the year 2200.
+# /api/ps reports this time, in the year 2200, as the expiry of a model that is never unloaded.
+_NEVER_EXPIRES_UNIX_S: Final = 7_258_118_400
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +38,7 @@ class ModelCard:
     spec: ModelSpec | None = None
     quantisation: str | None = None
     template: TemplateFacts = field(default_factory=TemplateFacts)
-    expires: float = math.inf  # This is a Unix time in seconds.
+    expires: float = math.inf  # The model will be unloaded at this Unix time, in seconds.
     known: ListEntry | None = None
     held_context: int = 0  # This is the context length that other nodes advertise.
     sees: bool = False  # This is true if the model accepts images.

@@ -42,7 +42,7 @@ class ModelLookup:
         return None
 
     def meant(self, model: str) -> str:
-        """Return the room's name for a model alias (see `find_model`), else ``model``."""
+        """Resolve an alias to the model's name in the cluster (see `find_model`). An unknown name is returned unchanged."""
         if self.local(model):
             return model
         starting = [each.name for each in self._node.models() if each.name and each.spec() is None]
@@ -80,7 +80,8 @@ class ModelLookup:
             if hive.answers or hive.on_demand:
                 return hive.digest
         if (local := self.local(model)) and owner(local) is None and (spec := local.spec()):
-            return spec.digest  # The entry node decides whether to wait for the missing layers.
+            # The node to which the request is forwarded decides whether to wait for the missing layers.
+            return spec.digest
         raise explained(StageUnavailable(list(meant[0].missing)), self.first.directory(), meant[0].digest)
 
     def queried(self, request: Request) -> str:
@@ -159,7 +160,7 @@ class ModelLookup:
         return sorted(self.labelled(cards), key=lambda card: not card.hive.whole)
 
     def labelled(self, cards: list[ModelCard]) -> list[ModelCard]:
-        """Return the cards with the short names that users typed for them."""
+        """Return the model cards with their display names set to the short names that users typed."""
         shown = self._on_demand.shown_names([card.hive.model for card in cards]) if self._on_demand else {}
         return [replace(card, typed=shown.get(card.hive.model, "")) for card in cards]
 
@@ -169,11 +170,11 @@ class ModelLookup:
         return [replace(card, typed=spelled.get(card.hive.model, card.typed)) for card in cards]
 
     async def preset(self, model: str, digest: str) -> Preset:
-        """Return the system prompt and parameters that come with the name ``model``."""
+        """Return the system prompt and default parameters that are saved under the name ``model``."""
         return await self._on_demand.preset(model, digest) if self._on_demand else NO_PRESET
 
     async def card(self, name: str) -> ModelCard:
-        """Return the card of one model. Raises ModelNotFound, or NoOtherEntry while it is being fetched."""
+        """Return one model's metadata. Raises ModelNotFound, or NoOtherEntry while the model is being fetched."""
         await self.until_known(name)
         cards = await self.cards(coming=True)
         local = self.local(self.meant(name))

@@ -28,7 +28,7 @@ MAX_RECENT_EVENTS: Final = 60
 
 
 class RoomDocumentCache:
-    """Builds the room document and caches it briefly."""
+    """Builds the cluster overview for ``GET /mesh/room``, and caches it briefly."""
 
     def __init__(self, node: ApiNode, status: Callable[[], StatusDocument], on_demand: OnDemand | None = None) -> None:
         self._node, self._on_demand = node, on_demand
@@ -67,7 +67,10 @@ class RoomDocumentCache:
 
 
 def targets(members: Sequence[Member], label: Callable[[Member], str]) -> list[dict[str, Any]]:
-    """Prometheus HTTP service discovery: every node that has not left. Dead nodes stay, so that ``up`` reports them."""
+    """Return a Prometheus HTTP service discovery target for each node that has not left the cluster.
+
+    Failed nodes are included, so that Prometheus' ``up`` metric reports them as down.
+    """
     found = []
     for member in members:
         endpoint = http_of(member)

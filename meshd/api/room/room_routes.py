@@ -27,7 +27,9 @@ from meshd.models.names import with_tag
 from meshd.status.documents import StatusDocument, to_json
 from meshd.vocabulary import is_model_name
 
+# This is the URL prefix of the route that describes a single model.
 MODEL_PATH = "/v1/models/"
+# /status reports request counts for at most this many coding agents, whose names are truncated to the length below.
 _MAX_AGENTS: Final = 16
 _MAX_AGENT_CHARS: Final = 32
 
@@ -44,7 +46,8 @@ class RoomRoutes:
         self._node, self._lookup, self._in_flight = node, lookup, in_flight
         self._on_demand = on_demand
         self._room = RoomDocumentCache(node, self._status, on_demand)
-        self._agent_requests: dict[str, int] = {}  # The most recently active agent is last.
+        # This counts the requests of each coding agent, with the most recently active agent last.
+        self._agent_requests: dict[str, int] = {}
 
     def count_request(self, agent: str) -> None:
         """Count a request from an agent that `meshd launch` started, for ``/status``."""
@@ -54,7 +57,7 @@ class RoomRoutes:
             del self._agent_requests[next(iter(self._agent_requests))]
 
     async def healthz(self, _request: Request, _writer: Writer) -> Response:
-        # The date lets `meshd doctor` find clocks that are wrong.
+        # The Date header lets `meshd doctor` detect clock skew between devices.
         return json_response(
             {"status": "ok"}, headers=(("Date", time.strftime("%a, %d %b %Y %H:%M:%S GMT", time.gmtime())),)
         )

@@ -21,8 +21,10 @@ from meshd.links.codec import unpack_untrusted
 from meshd.system.process import Child
 
 _START_TIMEOUT_S: Final = 60.0
+# A call raises Busy if this many calls are already queued for the child process.
 _MAX_WAITING: Final = 256
-_ENVIRONMENT: Final = {"TOKENIZERS_PARALLELISM": "false"}  # Each extra thread would count against the memory limit.
+# The tokenizer runs on one thread, because each extra thread would count against the child's memory limit.
+_ENVIRONMENT: Final = {"TOKENIZERS_PARALLELISM": "false"}
 
 _T = TypeVar("_T")
 
@@ -32,7 +34,7 @@ class ResourceLimitExceeded(Exception):
 
 
 class _ChildLost(Exception):
-    """The child died, or was killed because it was too ``slow``."""
+    """The child process exited or was killed. ``slow`` is true if it was killed because it timed out."""
 
     def __init__(self, reason: str, *, slow: bool) -> None:
         super().__init__(reason)
@@ -69,7 +71,7 @@ class TextChild:
         return _expect(answer, shape)
 
     async def start(self) -> None:
-        """Start the child ahead of a call."""
+        """Start the child process now, so that the next call does not have to wait for it."""
         async with self._lock:
             await self._running()
 
@@ -80,7 +82,7 @@ class TextChild:
                 await self._child.aclose()
 
     async def aclose(self) -> None:
-        """Stop the child; idempotent."""
+        """Stop the child process permanently. Calling this again is harmless."""
         self._closed = True
         if self._child is not None:
             await self._child.aclose()
@@ -151,7 +153,7 @@ class TextChild:
 
 
 def _expect(answer: wire.TextAnswer, shape: type[_T]) -> _T:
-    """Return ``answer`` if it has that shape; otherwise raise the child's error."""
+    """Return the reply ``answer`` if it is of the type ``shape``. Otherwise raise the error that the child reported."""
     if isinstance(answer, shape):
         return answer
     if not isinstance(answer, wire.TextError):

@@ -31,15 +31,19 @@ GRAMMAR_TIMEOUT_S: Final = 5.0
 _VOCABULARY_TIMEOUT_S: Final = 60.0
 # Timeouts grow with the text's length, assuming a slow device that tokenizes at this rate.
 _BYTES_PER_S: Final = 200_000
-_LONG_BYTES: Final = 1 << 20  # Tokenizing this much text takes about a second.
+# A request above this size, which takes about a second to tokenize, goes to a separate worker for long texts.
+_LONG_BYTES: Final = 1 << 20
+# A large request stays on the main worker if its token limit is at most this, because tokenization then stops early.
 _LONG_TOKENS: Final = _LONG_BYTES // 8
-_INLINE_IDS: Final = 8192  # Decoding this many ids blocks the event loop for only a few milliseconds.
+# Up to this many token ids are detokenized on the event loop, in a few milliseconds. Longer lists use a thread.
+_INLINE_IDS: Final = 8192
+# These are the modules that the tokenizer process and the grammar compiler process run.
 _WORKER: Final = "meshd.inference.text.worker"
 _COMPILER: Final = "meshd.inference.text.worker.compiler"
 
 
 class GrammarCompiler:
-    """Compiles grammars in a child process, which exists only while grammars are asked for."""
+    """Compiles grammars in a child process, which starts on demand and exits when idle."""
 
     def __init__(self, nursery: trio.Nursery, log: Callable[[str], None]) -> None:
         self._child = TextChild(nursery, _COMPILER, [], log)
@@ -59,7 +63,7 @@ class GrammarCompiler:
 
 
 class TextEngine:
-    """`Text` backed by child processes. Make it with `TextEngine.start`."""
+    """A tokenizer and chat template (`Text`) that run in child processes. Create one with `TextEngine.start`."""
 
     def __init__(
         self, nursery: trio.Nursery, folder: Path, log: Callable[[str], None], *, generation_config: bool
@@ -126,7 +130,7 @@ class TextEngine:
     async def inputs(
         self, texts: Sequence[str], *, query: str | None, limit: int, truncate: bool, param: str, first: int
     ) -> Sequence[TokenInput]:
-        """Tokenize an embedder's texts in the worker. See `InputText.inputs`."""
+        """Tokenize the inputs of an embedding or reranking model in the worker. See `InputText.inputs`."""
         data = _packed(wire.EncodeInputs(list(texts), query, limit, truncate, param, first))
         try:
             return (
@@ -152,7 +156,10 @@ class TextEngine:
         return await trio.to_thread.run_sync(lambda: self._table.decode(ids, markup=markup))
 
     async def wake(self) -> None:
-        """Start the worker ahead of a prompt. If that fails, the prompt tries again and gets the error."""
+        """Start the text worker before a prompt arrives.
+
+        A failure is ignored here, because the next request retries the start and reports the error.
+        """
         with suppress(EngineFailed, ModelRefused):
             await self._prompts.start()
 
@@ -161,7 +168,7 @@ class TextEngine:
         await self._prompts.stop()
 
     async def aclose(self) -> None:
-        """Stop the processes; idempotent."""
+        """Stop all child processes. Calling this again is harmless."""
         async with trio.open_nursery() as nursery:
             for child in (self._prompts, self._long_texts, self._compiler):
                 nursery.start_soon(child.aclose)
@@ -178,7 +185,8 @@ class TextEngine:
             self._facts = await self._prompts.call(
                 wire.pack(wire.Inspect()), wire.TokenizerFacts, 4 * TEMPLATE_TIMEOUT_S
             )
-        except ResourceLimitExceeded as cost:  # The tokenizer still works for raw text.
+        except ResourceLimitExceeded as cost:
+            # Only the chat template is unusable. The tokenizer still works for raw text.
             fault = f"the model's chat template takes {cost} for one message"
             self._facts.template = replace(self.template, fault=fault)
         self._table.add_markup(token for token, _ in self.template.markup)

@@ -1,14 +1,16 @@
-"""From token ids to the text a client may see: incremental detokenising and stop strings, pure.
+"""Incremental detokenization and stop-string matching. This module does no I/O.
 
-Decoding token by token is wrong: one character may take several tokens, and some decoders look at a token's neighbours. So the
-difference of two decodes over a small suffix of the ids is taken, and a trailing U+FFFD is held back while its character can
-still complete. The caller does the decoding: `Detokenizer.add` returns the id lists to decode, `Detokenizer.feed` takes their
-texts.
+Tokens cannot be decoded one by one, because a character may span several tokens and some decoders look at adjacent
+tokens. Instead, a short window of recent ids is decoded with and without the new ids, and the difference is the new
+text. The caller does the decoding: `Detokenizer.add` returns the id lists to decode, and `Detokenizer.feed` takes the
+decoded texts.
 
-Invariants: the deltas, joined, are the one-shot decode cut before the first stop string, whatever the division into
-feeds (tokenizers with byte fallback excepted, see `MAX_HELD_REPLACEMENTS`); no delta ends with a U+FFFD that a later
-token could still complete; text that could be the beginning of a stop string is held back; nothing after a stop string
-is ever returned.
+Invariants:
+
+- However the ids are chunked, the concatenated deltas equal the text of all ids decoded at once, truncated before the
+  first stop string. Tokenizers with byte fallback are an exception (see `MAX_HELD_REPLACEMENTS`).
+- No delta ends with a replacement character (U+FFFD) that a later token could still turn into a valid character.
+- Text that could be the beginning of a stop string is held back, and nothing after a stop string is ever returned.
 """
 
 from __future__ import annotations
@@ -26,9 +28,13 @@ UTF-8 character has at most three bytes. They also turn a complete character int
 incomplete. Such text does not extend what was already emitted, so it is held back too.
 """
 
-_CONTEXT_IDS = 6  # This many preceding ids are enough to resolve a multi-byte character or a leading space.
-_MAX_WINDOW_IDS = 16  # A window with more ids than this is shortened once its text is complete.
-_MAX_INCOMPLETE_FEEDS = 64  # After this many feeds, incomplete text is assumed to be invalid UTF-8 and is released.
+# A shortened detokenization window keeps this many ids, which is enough to resolve a multi-byte character or a leading
+# space.
+_CONTEXT_IDS = 6
+# The detokenization window is shortened when it has more ids than this and its text ends with a whole character.
+_MAX_WINDOW_IDS = 16
+# If a character is still incomplete after this many calls of `feed`, it is treated as invalid UTF-8 and emitted.
+_MAX_INCOMPLETE_FEEDS = 64
 
 REPLACEMENT = "\ufffd"
 
@@ -47,7 +53,7 @@ class StopStrings:
         self.hit: str | None = None
 
     def push(self, text: str) -> str:
-        """Take more text, and return what is safe to show now."""
+        """Append ``text``, and return the buffered text that can no longer be part of a stop string."""
         if self.hit is not None:
             return ""
         if not self._stops:
@@ -90,10 +96,11 @@ class StopStrings:
 
 
 class Detokenizer:
-    """Incremental detokenizer for one answer.
+    """The incremental detokenizer for one response.
 
-    Call ``delta = d.feed([await text.decode(ids) for ids in d.add(new_ids)])``, and ``d.finish()`` at the end. ``stopped`` is
-    true after a stop string; later text is discarded. With ``thoughts``, stop strings do not count in the model's reasoning.
+    Call ``delta = d.feed([await text.decode(ids) for ids in d.add(new_ids)])`` for new ids, and ``d.finish()`` at the
+    end. After a stop string, ``stopped`` is true and further text is discarded. If ``thoughts`` gives the model's
+    reasoning tags, stop strings inside reasoning are ignored.
     """
 
     def __init__(self, stops: Sequence[str] = (), thoughts: ReasoningMarkers | None = None) -> None:
@@ -104,7 +111,7 @@ class Detokenizer:
         self._shown: str | None = ""
         self._known = 0  # While `_shown` is None, this counts the ids in the window that were already emitted.
         self._text = ""  # This is the decoded text of the whole window.
-        self._waiting = 0  # This counts the feeds since the text was last complete.
+        self._waiting = 0  # This counts the calls of `feed` since the text last ended with a whole character.
 
     @property
     def stopped(self) -> bool:

@@ -1,7 +1,7 @@
-"""Builds the grammar of a constrained response: free reasoning, then forced tool calls or structured content. Pure.
+"""Builds the grammar of a constrained response: free reasoning, then forced tool calls or structured content.
 
 Grammars describe text rather than tokens, so they are the same for every tokenizer. `worker/decoding/masks.py` compiles
-them.
+them. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from meshd.inference.text.tool_formats import HARMONY, NAME_SLOT, ToolFormat
 class Subgrammar(Struct, frozen=True):
     """An output constraint from the request's field ``param``: a JSON schema, a regex, or a Lark or GBNF grammar.
 
-    A schema loses the rules that cannot be enforced, unless it is ``strict``.
+    Schema rules that cannot be enforced are dropped, unless ``strict`` is set.
     """
 
     kind: Literal["json", "regex", "grammar"]
@@ -45,7 +45,7 @@ class _Compiled(Struct):
 
 
 def dropped_rules(compiled: bytes) -> tuple[str, ...]:
-    """Return the rules that this node's compiler has left out of a grammar, as ``X-Mesh-Ignored`` names them."""
+    """Return the JSON schema keywords that a compiled grammar does not enforce, for the ``X-Mesh-Ignored`` header."""
     keywords = msgspec.json.decode(compiled, type=_Compiled).dropped if compiled else ()
     return tuple(f"schema.{keyword}" for keyword in keywords)
 
@@ -88,5 +88,5 @@ def answer_grammar(
 
 
 def literal(text: str) -> str:
-    """Return ``text`` as a string literal of Lark."""
+    """Quote ``text`` as a string literal for a Lark grammar."""
     return json.dumps(text, ensure_ascii=False) if text else ""

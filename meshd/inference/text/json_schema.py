@@ -1,4 +1,4 @@
-"""Rewrites the JSON schema constructs that pydantic and zod emit but llguidance rejects. Pure.
+"""Rewrites the JSON schema constructs that pydantic and zod emit but llguidance rejects. This module does no I/O.
 
 An object that lists its properties is restricted to them, as in llama.cpp. JSON Schema allows additional properties by
 default, and small models invent them until the context is full. A rewritten schema is never more permissive than the
@@ -10,8 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
+# These values of JSON Schema's "format" keyword are enforced. Other formats are treated as annotations.
 _FORMATS: Final = ("date-time", "time", "date", "duration", "email", "hostname", "ipv4", "ipv6", "uuid", "uri")
 _UUID4: Final = "^[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$"
+# A schema's minimum and maximum values are clamped to this magnitude.
 _MAX_NUMERIC_BOUND: Final = 2**53
 _SUBSCHEMA_KEYWORDS: Final = (
     "items",
@@ -27,6 +29,7 @@ _SCHEMA_MAP_KEYWORDS: Final = ("properties", "patternProperties", *_DEFINITION_K
 _EXTRA_PROPERTY_KEYWORDS: Final = frozenset(
     {"additionalProperties", "patternProperties", "unevaluatedProperties", "minProperties"}
 )
+# A schema with only these keywords is a simple enumeration without further constraints.
 _PLAIN_ENUM: Final = frozenset({"enum", "type", "title", "description"})
 
 
@@ -51,7 +54,9 @@ def with_subschemas(schema: dict[str, Any], change: Callable[[str, Any], Any]) -
 def _rewritten(schema: Any, root: Any, *, close: bool, close_shared: bool) -> Any:
     """Return a schema and its subschemas in a form that llguidance accepts.
 
-    Objects stay open where several schemas describe one value, and in definitions that such a place may refer to.
+    With ``close``, objects are restricted to their listed properties, and ``close_shared`` does the same for shared
+    definitions. Additional properties stay allowed where several schemas describe one value, and in definitions that
+    such schemas may refer to.
     """
     if not isinstance(schema, dict):
         return schema

@@ -19,7 +19,9 @@ from meshd.inference.text.piece_table import PackedTokens
 from meshd.inference.text.text import TemplateFacts
 from meshd.links import codec
 
+# This is the format of the length prefix of each message.
 LENGTH: Final = struct.Struct(">I")
+# This is the maximum size of one encoded message.
 MAX_BYTES: Final = 64 << 20
 TEMPORARY: Final = "temporary"
 """The command-line argument that makes a worker exit when it is idle."""
@@ -46,7 +48,7 @@ class Infill(_Tagged):
 
 
 class Chat(_Tagged):
-    """Asks for the ids of messages in the chat template (`Text.chat`). The reply is `Encoded`."""
+    """Asks the worker to apply the chat template and tokenize the result (`Text.chat`). The reply is `Encoded`."""
 
     messages: list[dict[str, Any]]
     variables: dict[str, Any]
@@ -56,7 +58,7 @@ class Chat(_Tagged):
 
 
 class EncodeInputs(_Tagged):
-    """Asks for the ids of an embedder's texts (`InputText.inputs`). The reply is `EncodedInputs`."""
+    """Asks the worker to tokenize embedding or reranking inputs (`InputText.inputs`). The reply is `EncodedInputs`."""
 
     texts: list[str]
     query: str | None
@@ -67,7 +69,7 @@ class EncodeInputs(_Tagged):
 
 
 class EncodedInputs(_Tagged):
-    """The inputs of an embedder."""
+    """The reply that holds the tokenized inputs for an embedding or reranking model."""
 
     inputs: list[TokenInput]
 
@@ -86,7 +88,7 @@ class CompileGrammar(_Tagged):
 
 
 class RawBytes(_Tagged):
-    """A compiled grammar."""
+    """The reply that holds a compiled grammar."""
 
     data: bytes
 
@@ -133,13 +135,16 @@ class TextError(_Tagged):
 
 
 class Encoded(_Tagged):
-    """Token ids."""
+    """The reply that holds the token ids of a prompt."""
 
     ids: list[codec.TokenId]
 
 
 class Began(_Tagged):
-    """Reports that the worker has started or has read a request. Earlier failures are not attributed to the request."""
+    """The worker's acknowledgement that it has started up or has received a request.
+
+    A crash or timeout before this message is not blamed on the request.
+    """
 
 
 class TokenizerFacts(_Tagged):

@@ -1,4 +1,4 @@
-"""A table of every token's bytes, which lets the daemon detokenize without the text worker. Pure.
+"""A table of every token's bytes, which lets the daemon detokenize without the text worker. This module does no I/O.
 
 The text worker builds the table once (`worker/encoder.py`). It takes about 12 bytes per token.
 """
@@ -13,11 +13,14 @@ from typing import Final
 from msgspec import Struct
 
 SILENT: Final = 1
-"""A control token, which adds no text."""
+"""This flag marks a control token, which is omitted from decoded text."""
 MARKUP_ONLY: Final = 2
-"""A control token of tool calls or reasoning, which adds its text only where markup is wanted."""
+"""This flag marks a control token for tool calls or reasoning, which is decoded only with ``markup=True``."""
 FALLBACK: Final = 4
-"""A single byte of SentencePiece's byte fallback. If a run of them is not UTF-8, each of them becomes U+FFFD."""
+"""This flag marks a SentencePiece byte-fallback token.
+
+If a sequence of such bytes is invalid UTF-8, each byte is decoded as U+FFFD.
+"""
 
 
 class PackedTokens(Struct, frozen=True):
@@ -34,27 +37,30 @@ class PackedTokens(Struct, frozen=True):
 
 
 def pack_tokens(pieces: Sequence[bytes], flags: Iterable[int], stripped: Iterable[int]) -> PackedTokens:
-    """Pack the tokens' bytes, flags and stripped spaces."""
+    """Build a `PackedTokens` from each token's bytes, flags and number of leading spaces to strip."""
     ends = array("I", itertools.accumulate(map(len, pieces)))
     return PackedTokens(b"".join(pieces), ends.tobytes(), bytes(flags), bytes(stripped))
 
 
 class PieceTable:
-    """Decodes ids as the model's tokenizer does. Ids that it does not know have no text."""
+    """Converts token ids to text in the same way as the model's tokenizer. Unknown ids produce no text."""
 
     def __init__(self, packed: PackedTokens) -> None:
         self._data, self._flags, self._stripped = packed.data, packed.flags, packed.stripped
         self._starts = array("I", bytes(4) + packed.ends)
 
     def add_markup(self, ids: Iterable[int]) -> None:
-        """Treat these control tokens as `MARKUP_ONLY`."""
+        """Flag these control tokens as tool-call or reasoning markup, which `decode` includes on request."""
         flags = bytearray(self._flags)
         for token in ids:
             flags[token] = MARKUP_ONLY
         self._flags = bytes(flags)
 
     def piece(self, token: int) -> bytes:
-        """Return a token's bytes; empty for an unknown id, or a control token other than tool and reasoning markup."""
+        """Return a token's bytes.
+
+        The result is empty for an unknown id, and for a control token that is not tool-call or reasoning markup.
+        """
         return self._bytes(token) if 0 <= token < len(self._flags) and self._flags[token] != SILENT else b""
 
     def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
@@ -67,7 +73,7 @@ class PieceTable:
         return text.removeprefix(" " * self._stripped[shown[0]]) if shown else ""
 
     def hidden_text(self, token: int, *, markup: bool = False) -> str:
-        """Return the spelling of a control token that `decode` leaves out; empty for any other token."""
+        """Return the text of a control token that `decode` omits, or an empty string for any other token."""
         is_hidden = 0 <= token < len(self._flags) and self._flags[token] & _hidden_flags(markup=markup)
         return self._bytes(token).decode(errors="replace") if is_hidden else ""
 

@@ -1,4 +1,4 @@
-"""Removes the rules of a JSON schema that cannot be enforced, and keeps all others. Pure.
+"""Removes the rules of a JSON schema that cannot be enforced, and keeps all others. This module does no I/O.
 
 Whether llguidance accepts a rule depends on its value and on the rules around it. The schema is therefore first tested
 without any doubtful rule, and the rules are then restored by bisection.
@@ -31,7 +31,7 @@ _PARTLY_SUPPORTED_KEYWORDS: Final[dict[str, Any]] = {  # Each keyword maps to th
 }
 
 _Rule = tuple[str, str]
-"""A keyword and its value as JSON."""
+"""One rule of a JSON schema: its keyword, and its value serialised as JSON."""
 
 
 def relaxed(schema: Any, accepts: Callable[[Any], bool]) -> tuple[Any, list[str]]:

@@ -1,4 +1,4 @@
-"""A scanner for streamed text. Pure.
+"""A scanner for streamed text. This module does no I/O.
 
 Its methods are generators that yield when they need more input, so chunk boundaries cannot affect the result. Lookahead
 is limited to `MAX_LOOKAHEAD_CHARS` characters, which keeps the running time linear.
@@ -11,7 +11,8 @@ import re
 from collections.abc import Callable, Generator
 from typing import Final, TypeVar
 
-MAX_LOOKAHEAD_CHARS: Final = 320  # The lookahead is long enough for the longest tool name with its markup.
+# A regex match may look this far ahead, which is enough for the longest tool name with its markup.
+MAX_LOOKAHEAD_CHARS: Final = 320
 _SPACE: Final = re.compile(r"\s*")
 _JSON_DELIMITER: Final = re.compile(r'["\\<{}\[\],]')
 
@@ -44,7 +45,10 @@ class Scanner:
         return self.taken[-1]
 
     def peek(self, count: int = 1) -> Parse[str]:
-        """Skip whitespace, and return the next ``count`` characters without consuming them; fewer only at the end."""
+        """Skip whitespace, and return the next ``count`` characters without consuming them.
+
+        The result is shorter only at the end of the stream.
+        """
         while True:
             if (space := _SPACE.match(self.text, self.at)) and space[0]:
                 self._space.append(space[0])
@@ -66,13 +70,16 @@ class Scanner:
         return ""
 
     def accept(self, *literals: str) -> Parse[str]:
-        """Consume and return the first of the ``literals`` that comes next; else ""."""
+        """Consume and return the first of ``literals`` that matches at the cursor, or return an empty string."""
         if found := (yield from self.sees(*literals)):
             self.take(self.at + len(found))
         return found
 
     def match(self, pattern: str) -> Parse[re.Match[str] | None]:
-        """Consume a match that comes next, after whitespace. More text must not be able to change a match of ``pattern``."""
+        """Skip whitespace, then consume and return a match of the regex ``pattern``, or return None.
+
+        The pattern must be written so that further input cannot change a match once it is found.
+        """
         yield from self.peek()
         while not (found := re.compile(pattern).match(self.text, self.at, self.at + MAX_LOOKAHEAD_CHARS)):
             if self.ended or len(self.text) - self.at >= MAX_LOOKAHEAD_CHARS:
@@ -82,7 +89,10 @@ class Scanner:
         return found
 
     def until(self, sink: Sink, *marks: str) -> Parse[str]:
-        """Send the text before the first of ``marks`` to ``sink``, and return that mark unconsumed; "" at the end."""
+        """Send the text before the first delimiter in ``marks`` to ``sink``, and return that delimiter.
+
+        The delimiter is not consumed. The result is an empty string if the stream ends first.
+        """
         whole, begun, longest = _patterns(marks)
         while True:
             found, size = whole.search(self.text, self.at), len(self.text)

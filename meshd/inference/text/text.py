@@ -1,4 +1,4 @@
-"""The `Text` contract (tokenizer and chat template), and its byte-level implementation for the hash model."""
+"""The `Text` interface (tokenizer and chat template), and its implementation for the synthetic test model."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from meshd.inference.text.grammar import AnswerGrammar
 from meshd.inference.text.tool_formats import THINK_TAGS, ToolFormat
 from meshd.inference.text.turns import TurnMarks
 
+# These are the reasoning effort levels, from lowest to highest.
 EFFORTS: Final = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
 _EFFORT_VARIABLE: Final = re.compile(r"(reasoning|thinking)_(effort|strength|level)")
 
@@ -50,7 +51,7 @@ class TemplateFacts:
 
 
 class Compiler(Protocol):
-    """The part of `Text` that needs no model."""
+    """The interface for compiling grammars, which is the part of `Text` that needs no model."""
 
     async def grammar(self, grammar: AnswerGrammar) -> bytes:
         """Check and compile a grammar for `Constraint`. Raises GrammarFailed."""
@@ -60,10 +61,11 @@ class Compiler(Protocol):
 
 
 class Text(Compiler, Protocol):
-    """A tokenizer and a chat template. Calls may raise CallerError (bad messages) or EngineFailed (the worker died).
+    """The interface to a model's tokenizer and chat template.
 
-    With ``limit``, a text of far more tokens than that raises ContextLengthExceeded before all of it is read. The ids that are
-    returned may still be more than ``limit``.
+    Calls raise CallerError for invalid messages, and EngineFailed if the text worker has crashed. If a text has far
+    more tokens than ``limit``, tokenization stops early and raises ContextLengthExceeded. That check is approximate, so
+    a call may still return more than ``limit`` ids.
     """
 
     @property
@@ -76,7 +78,7 @@ class Text(Compiler, Protocol):
 
     @property
     def sampling(self) -> Mapping[str, int | float]:
-        """The sampling parameters in the model's generation config, unchecked."""
+        """The default sampling parameters from the model's generation config. They have not been validated."""
         ...
 
     async def encode(self, text: str, *, special: bool = False, limit: int | None = None) -> list[int]:
@@ -116,7 +118,7 @@ class Text(Compiler, Protocol):
         ...
 
     def hidden_text(self, token: int, *, markup: bool = False) -> str:
-        """Return the spelling of a control token that `decode` leaves out; empty for any other token."""
+        """Return the text of a control token that `decode` omits, or an empty string for any other token."""
         ...
 
     async def piece(self, token: int) -> bytes:

@@ -1,4 +1,4 @@
-"""Separates reasoning from content in streamed text, for stop strings and thinking budgets. Pure.
+"""Separates reasoning from content in streamed text, for stop strings and thinking budgets. This module does no I/O.
 
 `MessageParser` removes markup, and may wait for the end of the message to do so. This splitter keeps all text, and
 never lags by more than one tag. Chunk boundaries cannot affect the result.
@@ -12,10 +12,13 @@ from typing import Final
 
 from meshd.inference.text.scanner import Parse, Scanner
 
+# These are the default tags around a reasoning block.
 THINK: Final = "<think>"
 THINK_END: Final = "</think>"
 CHANNEL_TAGS: Final = ("<|channel|>analysis<|message|>", "<|end|>")  # The Harmony format uses these reasoning tags.
+# This token ends a message's header in the Harmony format of GPT-OSS.
 _HEADER_END: Final = "<|message|>"
+# This matches reasoning tags that are simple enough to occur in ordinary text, such as <think>.
 _PLAIN_TAG: Final = re.compile(r"<\w+>|[^<\[]*")
 
 
@@ -29,9 +32,10 @@ def opens_only_at_start(begin: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class ReasoningMarkers:
-    """The ``tags`` that enclose reasoning, and ``other_ends`` that also close it.
+    """The delimiters of a model's reasoning block.
 
-    ``opened`` means that the prompt has already opened the reasoning block.
+    ``tags`` holds the opening and closing tags, and any string in ``other_ends`` also closes the block. ``opened``
+    means that the prompt has already opened the block.
     """
 
     tags: tuple[str, str]
@@ -65,13 +69,13 @@ class ReasoningSplitter:
 
     @property
     def within_tag(self) -> bool:
-        """Whether the text so far ends with what may become a tag."""
+        """Whether the text so far ends with characters that could be the start of a tag."""
         return self._in.at < len(self._in.text)
 
     def push(self, text: str, *, last: bool = False) -> list[TextSpan]:
-        """Take more text, and return the spans that are now known to be reasoning or answer.
+        """Append ``text``, and return the spans that can now be classified as reasoning or content.
 
-        The ``last`` piece releases all that was held back.
+        Set ``last`` for the final chunk, to flush all buffered text.
         """
         self._in.feed(text, last=last)
         next(self._steps, None)

@@ -1,4 +1,4 @@
-"""Parsers for tool-call arguments in syntaxes other than JSON. Pure.
+"""Parsers for tool-call arguments in syntaxes other than JSON. This module does no I/O.
 
 Each parser gets the whole rest of the response, because only the text after a closing tag shows whether the tag is
 markup or part of a value. It returns the arguments and the index after the call. For a malformed or truncated call it
@@ -19,12 +19,14 @@ from meshd.inference.text.tool_formats import KEY_SLOT, ToolFormat
 Schemas = Mapping[str, Mapping[str, Any]]
 Arguments = tuple[dict[str, Any] | None, int]
 
-_MAX_DEPTH: Final = 64  # Values may be nested this deeply.
-# The search through a schema's alternatives is bounded, because their references may form a cycle.
+_MAX_DEPTH: Final = 64  # This is the maximum nesting depth of an argument's value.
+# At most this many subschemas are visited to find a value's type, because schema references may form a cycle.
 _MAX_OPTIONS: Final = 256
 _PYTHON_WORDS: Final = {"True": "true", "False": "false", "None": "null"}
+# This maps XML entity names to the characters that they stand for.
 _ENTITIES: Final = {"lt": "<", "gt": ">", "amp": "&", "quot": '"', "#34": '"', "apos": "'", "#39": "'"}
 _ENTITY: Final = re.compile(f"&({'|'.join(_ENTITIES)});")
+# This maps Python types to JSON Schema type names.
 _TYPES: Final = {
     str: "string",
     bool: "boolean",
@@ -47,7 +49,7 @@ def loads(text: str, default: object) -> Any:
 
 
 def dumps(value: object) -> str:
-    """Return a value as JSON, in the form that clients get."""
+    """Serialise a value to JSON for an API response."""
     return json.dumps(value, ensure_ascii=False, allow_nan=False)
 
 
@@ -56,7 +58,10 @@ def dumps(value: object) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Schema:
-    """A ``part`` of the schema ``root``, which may be malformed. It decides whether ``42`` is a number or a string."""
+    """The subschema ``part`` of a tool's JSON schema ``root``, which may be malformed.
+
+    It determines the type of an unquoted value, for example whether ``42`` is a number or a string.
+    """
 
     part: object
     root: Mapping[str, Any]
@@ -125,13 +130,15 @@ def _tag_patterns(form: ToolFormat) -> tuple[re.Pattern[str], re.Pattern[str]]:
 
 
 class _Tags:
-    """Reads a call's arguments that are written between tags.
+    """Parses tool-call arguments that are enclosed in tags.
 
-    Values are not escaped, so a file may hold any of the tags. And models leave out closing tags.
+    The syntax is ambiguous: values are not escaped, so they may contain any of the tags, and models sometimes omit
+    closing tags. Two rules resolve this:
 
-    A closing tag ends a value only if another parameter or the end of the call follows, and if it does not pair with a tag inside
-    the value. An opening tag ends a value only at the start of a line, if it names a parameter that the call still lacks and
-    nothing later shows that it was part of the value.
+    - A closing tag ends a value only if another parameter or the end of the call follows, and if it does not pair with
+      an opening tag inside the value.
+    - An opening tag ends a value only if it starts a line, it names a parameter that the call still lacks, and no later
+      text shows that it was part of the value.
     """
 
     def __init__(self, text: str, form: ToolFormat, name: str, tools: Schemas) -> None:
@@ -150,11 +157,14 @@ class _Tags:
         return (self._values, following.end("ending")) if following else (None, at)
 
     def _parameter(self, first: re.Match[str]) -> tuple[re.Match[str] | None, int]:
-        """Parse one value, and return the match that follows it and an index. For malformed input, the match is None."""
+        """Parse the parameter whose opening tag is ``first``.
+
+        Returns the match for the next parameter or the call's end (None for malformed input), and the index reached.
+        """
         text, unclosed, keys = self._text, [first], {first["key"]}
         on_lines = self._form.padded and text.startswith("\n", first.end())
         depth = 0  # This counts the parameter tags that are open inside the value.
-        quoted: list[re.Match[str]] = []  # These call tags are open inside the value.
+        quoted: list[re.Match[str]] = []  # This lists the unclosed tool-call tags that occur inside the value.
         for tag in self._tags.finditer(text, first.end()):
             begins_line = text[tag.start() - 1] == "\n"
             if tag["call"]:
@@ -187,7 +197,7 @@ class _Tags:
     def _following(self, tag: re.Match[str]) -> re.Match[str] | None:
         """Match the next parameter or the call's end, assuming that the value ends at ``tag``.
 
-        Without its own closing tag, the call must clearly end there.
+        If the value has no closing tag, a match requires the tool call's closing markup or the end of the response.
         """
         if tag["close"]:
             return self._next.match(self._text, tag.end())
@@ -222,7 +232,7 @@ class _Tags:
 
 
 def _argument(opening: re.Match[str], end: int, form: ToolFormat, schema: _Schema) -> object:
-    """Return the value that stands between its ``opening`` markup and the index ``end``."""
+    """Parse the argument value between the markup matched by ``opening`` and the index ``end``."""
     raw = opening.string[opening.end() : end]
     if form.padded:
         raw = raw.removeprefix("\n").removesuffix("\n")
@@ -244,7 +254,7 @@ def _tagged(text: str, at: int, form: ToolFormat, name: str, tools: Schemas) -> 
     return _Tags(text, form, name, tools).read(at)
 
 
-# --- pairs: a key and its value in any other markup, such as a line for each ------------------------------------------
+# --- pairs: keys and values in any other markup, such as one pair per line --------------------------------------------
 
 
 def _pairs(text: str, at: int, form: ToolFormat, name: str, tools: Schemas) -> Arguments:
@@ -309,21 +319,24 @@ def _elements(text: str, at: int, form: ToolFormat, name: str, tools: Schemas) -
 # --- literals: Python's (key='text') and Gemma's {key:<|"|>text<|"|>} -------------------------------------------------
 
 _NEXT_CHAR: Final = re.compile(r"\s*(.?)", re.DOTALL)
+# These match an unquoted value and an unquoted key, respectively.
 _WORD: Final = re.compile(r"""[^,{}\[\]()"'<]+""")
 _KEY: Final = re.compile(r"""[^,{}\[\]()"'<:=]+""")
 _QUOTE: Final = re.compile(r"""'{3}|"{3}|["']""")
+# This lookahead matches the text that may follow an argument's value: the next key, or the end of the call.
 _AFTER_ARGUMENT: Final = (
     r"""(?=\s*+(?:,\s*+['"]?(?:{keys})['"]?\s*+[=:]|,?\s*+\)\s*+(?:\]?\s*+<|\]\s*+\Z|,\s*+[\w.-]++\()))"""
 )
 _ESCAPE: Final = re.compile(r"\\(u[0-9a-fA-F]{4}|x[0-9a-fA-F]{2}|U000[0-9a-fA-F]{5}|.)", re.DOTALL)
+# This maps the character after a backslash to the character that the escape sequence stands for.
 _ESCAPED: Final = {"n": "\n", "t": "\t", "r": "\r", "b": "\b", "f": "\f", **{char: char for char in "\\/'\""}}
 
 
 class _Literals:
-    """A recursive descent parser for literals in Python's notation, Gemma's and JSON, which models mix.
+    """A recursive descent parser for literals in Python, Gemma or JSON syntax, which models sometimes mix.
 
-    ``quotes`` enclose strings in which the template escapes nothing, and ``keys`` are those that may follow one.
-    Its methods raise ValueError.
+    ``quotes`` are the delimiters of strings that the template does not escape, and ``keys`` are the argument names that
+    may follow such a string. The methods raise ValueError for malformed input.
     """
 
     def __init__(self, text: str, at: int, quotes: tuple[str, str] = ("", ""), keys: Iterable[str] = ()) -> None:
@@ -393,7 +406,8 @@ class _Literals:
             ending = re.compile(re.escape(quote) + _AFTER_ARGUMENT.format(keys=self._keys))
         end = ending.search(self._text, self.at + 1)
         if end is None:
-            self._quotes = ("", "")  # This avoids searching the rest of the text again.
+            # Disable the parsing of unescaped strings, so that the rest of the text is not searched again.
+            self._quotes = ("", "")
             return None
         string = self._text[self.at + 1 : end.start()]
         self.at = end.end()
@@ -438,7 +452,8 @@ def _literal(text: str, at: int, form: ToolFormat, name: str, tools: Schemas) ->
         arguments = reader.pairs(0)
     except ValueError:
         return None, reader.at
-    # Anything else after the bracket shows that a quote inside a value was taken for its end.
+    # The closing bracket must be followed by a known delimiter. Any other text means that a quote inside a value was
+    # mistaken for the end of that value.
     end = reader.at
     marks = (",", "]", "<", form.end, form.closer, form.opener, (form.joint or "").strip())
     is_closed = not reader.peek() or text.startswith(tuple(filter(None, marks)), reader.at)
@@ -452,4 +467,4 @@ READERS: Final[Mapping[str, Callable[[str, int, ToolFormat, str, Schemas], Argum
     "elements": _elements,
     "literal": _literal,
 }
-"""The argument parser for each `ToolFormat.notation`."""
+"""This maps each argument syntax (`ToolFormat.notation`) to its parser."""

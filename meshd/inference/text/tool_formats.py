@@ -1,4 +1,4 @@
-"""Tool-call formats, and adapters that give a conversation the shape that each template expects. Pure.
+"""Tool-call formats, and adapters that give a conversation the shape that each template expects. This module does no I/O.
 
 Formats are normally inferred from the template (`notation/`). The built-in formats here cover only the model families
 whose template renders no calls, or whose models generate variants that the template does not show.
@@ -30,26 +30,31 @@ class ToolFormat:
     """The tool-call format of one model family. Every format also accepts JSON objects with a name and arguments."""
 
     sign: str
-    """A pattern that finds this format in a template's rendering of a call to the tool NAME. Empty if it was learned."""
+    """A regex that detects this format in a rendered call to a tool named NAME.
+
+    It is empty for formats that were inferred from a template.
+    """
     opener: str
     closer: str
     """``opener`` and ``closer`` enclose one or more calls."""
     head: str
     tail: str = ""
-    """A forced call is ``head``, the arguments as JSON, and ``tail``."""
+    """When a grammar forces a tool call, the model generates ``head``, the arguments as JSON, and then ``tail``."""
     joint: str | None = ""
-    """The separator between forced calls. None allows only one call per turn."""
+    """The separator between tool calls that a grammar forces. None allows only one call per turn."""
     around: tuple[str, str] = ("", "")
-    """The markup before and after the whole list of forced calls."""
+    """The markup before and after the whole list of tool calls that a grammar forces."""
     header: str = ""
-    """A pattern for a call up to its arguments, with the group ``name``, and ``empty`` if that is the whole call.
+    """A regex that matches a tool call up to its arguments.
 
-    Without a name, a JSON object with the name follows."""
+    The group ``name`` captures the tool name, and the group ``empty`` matches if the call has no arguments. If the
+    regex captures no name, the name is in a JSON object that follows the header.
+    """
     notation: Literal["json", "tags", "pairs", "elements", "literal"] = "json"
     end: str = ""
     """The markup that follows a call's arguments."""
     bare: str = ""
-    """The start of the header, if it reliably identifies a call even when the opener is missing."""
+    """A prefix of the call's header that identifies a tool call even if the model omits ``opener``, if there is one."""
     parameter: str = ""
     """A pattern for a parameter's opening tag. It captures ``key``, and ``string`` or ``json`` if the tag gives the type."""
     parameter_end: str = ""
@@ -67,11 +72,11 @@ class ToolFormat:
     result: str = "<tool_response>"
     """The markup that opens a tool result. A model that generates it after a call is hallucinating the result."""
     text_starts: tuple[str, ...] = ()
-    """Markup before the content, which is dropped at the beginning."""
+    """The markup that the parser strips from the start of a response's content."""
     noise: tuple[str, ...] = ()
-    """Markup around content, which is dropped."""
+    """The markup that the parser strips wherever it appears around a response's content."""
     shows: Literal["all", "tools", "nothing"] = "all"
-    """What the template renders: tools and calls, only the tools, or too little to be of use."""
+    """Whether the chat template renders tool definitions and calls, only the definitions, or nothing usable."""
     ids: Literal["any", "short", "numbered"] = "any"
     """The style of call id that the template or the model expects."""
 
@@ -79,7 +84,9 @@ class ToolFormat:
 NAME_PATTERN: Final = rf"(?P<name>{TOOL_NAME.pattern}?)"
 KEY_PATTERN: Final = r'(?P<key>[^<>"\n]{1,128})'
 JSON_CALL_HEAD: Final = f'{{"name": "{NAME_SLOT}", "arguments": '
+# Mistral models start their tool calls with this token.
 _MISTRAL: Final = "[TOOL_CALLS]"
+# This is the header of a tool call in the Harmony format of GPT-OSS.
 _COMMENTARY: Final = f"<|channel|>commentary to=functions.{NAME_SLOT} <|constrain|>json<|message|>"
 _DSML: Final = "\uff5cDSML\uff5c"  # DeepSeek's tokens use full-width vertical bars.
 _CALLS, _CALLS_END, _CALL, _CALL_END, _SEPARATOR, _OUTPUT = (
@@ -88,7 +95,8 @@ _CALLS, _CALLS_END, _CALL, _CALL_END, _SEPARATOR, _OUTPUT = (
 )
 
 
-# Qwen 2.5 and 3 also use this format. Fine-tunes mix it with Qwen's XML format, so both are accepted.
+# This is the Hermes tool-call format, which Qwen 2.5 and 3 also use. Fine-tunes mix it with Qwen's XML format, so both
+# are accepted.
 HERMES: Final = ToolFormat(
     r'<tool_call>\n(?:\{"name": "NAME"|<function=NAME>)',
     "<tool_call>",
@@ -138,7 +146,8 @@ GEMMA: Final = ToolFormat(  # Gemma models may omit "call", and may open a chann
 )
 # GPT-OSS uses this format.
 HARMONY: Final = ToolFormat(r"to=functions\.NAME<\|channel\|>", "", "", _COMMENTARY, joint=None)
-LLAMA: Final = ToolFormat(  # Llama's template does not render the opener.
+# Llama models may start a tool call with <|python_tag|>, although their template does not render that token.
+LLAMA: Final = ToolFormat(
     r'\{"name": "NAME", "parameters"', "<|python_tag|>", "", f'{{"name": "{NAME_SLOT}", "parameters": ', "}", None
 )
 DEEPSEEK: Final = ToolFormat(  # DeepSeek V3, V3.1 and R1 use this format.
@@ -166,7 +175,7 @@ LFM: Final = ToolFormat(  # The early LFM2 templates use this format.
     escapes="backslash",
     shows="tools",
 )
-KIMI_K2: Final = ToolFormat(  # The tool name is part of the call id.
+KIMI_K2: Final = ToolFormat(  # In Kimi K2's format, the tool name is part of the call id.
     r"<\|tool_call_argument_begin\|>",
     "<|tool_calls_section_begin|>",
     "<|tool_calls_section_end|>",
@@ -259,9 +268,10 @@ def _with_numbered_ids(messages: Sequence[ChatMessage]) -> Iterator[ChatMessage]
 
 
 def _with_written_calls(message: ChatMessage, form: ToolFormat) -> ChatMessage:
-    """Return a message with its tool calls written into its content.
+    """Return a message with its tool calls serialised into its content.
 
-    Some templates drop calls, and expect them in the content: as JSON, or for the first of LFM2 as Python.
+    Some templates ignore ``tool_calls`` and expect the calls in the content. Early LFM2 templates expect Python syntax,
+    and the others expect JSON.
     """
     if form.sign == SMOLLM3.sign and "tool_calls" in message:
         return described_turns([message], ())[0]

@@ -1,4 +1,4 @@
-"""The streaming parser that splits a response into content, reasoning and tool calls. Pure.
+"""The streaming parser that splits a response into content, reasoning and tool calls. This module does no I/O.
 
 It is a recursive descent parser over a `Scanner`, so chunk boundaries cannot affect the result, and it runs in linear
 time. JSON arguments are streamed as they arrive, while other syntaxes are converted when the response ends. Markup that
@@ -18,9 +18,11 @@ from meshd.inference.text.thoughts import opens_only_at_start
 from meshd.inference.text.tool_arguments import READERS, Schemas, dumps, loads
 from meshd.inference.text.tool_formats import HARMONY, HERMES, ID_SLOT, LLAMA, NAME_SLOT, TOOL_NAME, ToolFormat
 
+# This extracts the tool name from a message header in the Harmony format of GPT-OSS.
 _RECIPIENT: Final = re.compile(rf"to=(?:functions\.)?({TOOL_NAME.pattern})")
-# This matches openers that also occur in ordinary text.
+# This matches tool-call opening delimiters that also occur in ordinary text, such as a code fence.
 _AMBIGUOUS_OPENER: Final = re.compile(r"[ -/:-@\[-`{-~]*(?:json|python)?")
+# This matches a Harmony header that calls one of the built-in tools of GPT-OSS.
 _BUILT_IN: Final = re.compile(r"to=(?:python|container|browser)\b")
 # This many non-whitespace characters may separate two calls, which allows for code fences and a sentence.
 MAX_GAP_CHARS: Final = 100
@@ -118,15 +120,16 @@ class MessageParser:
         self._content_parts: list[str] = []  # This accumulates all content around the calls.
         self._reasoning: list[str] = []
         self._pieces: list[CallDelta] = []
-        # `_pieces` from this index on are held back, because they may turn out to be part of the reasoning.
+        # Tool-call fragments in `_pieces` from this index on are held back, because they may turn out to be part of the
+        # reasoning.
         self._drafts_from: int | None = None
         self._reasoning_end = ""  # This is the closing tag of the initial reasoning block, while that block is open.
         self._steps = self._channels() if form == HARMONY else self._answer(opened=opened)
 
     def push(self, text: str, *, last: bool = False) -> MessageDelta:
-        """Take more text, and return the content, reasoning and tool calls that are now certain.
+        """Append ``text``, and return the content, reasoning and tool calls that can now be parsed unambiguously.
 
-        The ``last`` piece releases all that was held back.
+        Set ``last`` for the final chunk, to flush all buffered text.
         """
         if self.over:
             return MessageDelta()
@@ -171,12 +174,13 @@ class MessageParser:
         if not self.calls:
             prose.flush()
         elif self._ends_with_calls and "".join(self._content_parts).count("```") % 2:
-            self._say("\n```")  # The model's own closing fence was dropped.
+            # Close the open code fence, because the model's closing fence was dropped with the text after the call.
+            self._say("\n```")
         if not self.over:
             yield from scan.until(self._content.append)
 
     def _first_marks(self) -> list[str]:
-        """Return the prefixes with which a response may start a tool call without an opener."""
+        """Return the prefixes that signal a tool call at the start of a response, even without the opening delimiter."""
         form = self._form
         if form.leading is not None:
             return [form.leading + name for name in self._tools]
@@ -188,7 +192,7 @@ class MessageParser:
         self._in.take(self._in.at)
 
     def _prose(self, sink: Sink) -> Parse[None]:
-        """Parse content and calls."""
+        """Parse the response's content, which goes to ``sink``, and any tool calls in it."""
         scan = self._in
         marks = (*self._openers, *(() if opens_only_at_start(self._think[0]) else self._think), *self._form.noise)
         while not self.over:
@@ -206,7 +210,11 @@ class MessageParser:
                 yield from self._parse_reasoning()
 
     def _skip_gap(self) -> Parse[str]:
-        """Drop the text after a call, and return the next opener; "" at a result, at the end, or if the gap is too long."""
+        """Discard the text after a tool call, and return the delimiter that opens the next call.
+
+        Returns an empty string if a tool result or the end of the response comes first, or after `MAX_GAP_CHARS`
+        characters.
+        """
         scan = self._in
         for _ in range(MAX_GAP_CHARS + 1):
             yield from self._skip_space()
@@ -265,7 +273,8 @@ class MessageParser:
             if not form.header.startswith(re.escape("[")):
                 listed = yield from scan.accept("[")
         begins_any_message = marked and form.leading is not None
-        settled = int(begins_any_message)  # This many items of ``taken`` are markup or belong to calls.
+        # The first ``settled`` items of ``scan.taken`` are markup or tool calls, and must not be emitted as text.
+        settled = int(begins_any_message)
         is_sure = marked
         while (yield from self._call(form, marked=is_sure)):
             is_sure = marked and (bool(listed) or not self._ends_with_calls)
@@ -283,7 +292,7 @@ class MessageParser:
         elif self.calls and self._ends_with_calls and self._drafts_from is None:
             self.over = True
         elif not (self._structured and marked):
-            # Under a grammar, the leftover text would be a truncated call, and is dropped.
+            # Emit the unparsed text. This is skipped under a grammar, where such text can only be a truncated call.
             sink("".join(scan.taken[settled:]))
 
     def _cut_tag(self, tag: str) -> Parse[None]:
@@ -327,7 +336,7 @@ class MessageParser:
             yield from self._call_end("" if form.parameter else form.end)
 
     def _call_end(self, end: str) -> Parse[None]:
-        """Consume what follows a call's arguments, with any whitespace, and a fence before it."""
+        """Consume the markup ``end`` that closes a tool call, allowing whitespace and a preceding code fence."""
         if end and not end.startswith("```"):
             yield from self._in.accept("```")
         for word in end.replace(ID_SLOT, f" {ID_SLOT} ").split():
@@ -337,9 +346,9 @@ class MessageParser:
                 yield from self._in.accept(word)
 
     def _json_call(self, form: ToolFormat, *, marked: bool) -> Parse[None]:
-        """Parse a call written as ``{"name": …, "arguments": …}`` in any order.
+        """Parse a tool call of the form ``{"name": …, "arguments": …}``, with the keys in any order.
 
-        Without an opener, it needs arguments and a known name.
+        Unless an opening delimiter has ``marked`` the object as a call, it must have arguments and a known tool name.
         """
         scan, name, arguments, begun = self._in, "", None, False
         while (yield from scan.sees('"')):

@@ -1,6 +1,7 @@
-"""Finds the earlier responses in a chat prompt, for its schedule (`inference/schedule.py`). Pure.
+"""Locates the earlier assistant responses in a tokenized chat prompt. This module does no I/O.
 
-Only the token ids are used, so every entry node finds the same spans, regardless of the API and of what is cached.
+`inference/schedule.py` uses these spans to decide how each position is computed. Only the token ids are examined, so
+every node finds the same spans, regardless of the API and of what is cached.
 """
 
 from __future__ import annotations

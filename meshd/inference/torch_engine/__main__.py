@@ -26,13 +26,13 @@ _PRIMITIVE_CACHE_SIZE = 48  # oneDNN caches this many primitives, of 0.6 MB each
 
 
 def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[ArrayStage, messages.Loaded]:
-    """Load a torch stage."""
+    """Load the configured layers with torch, and return the stage and the `Loaded` message that describes it."""
     with lasting_imports():
         import torch  # noqa: PLC0415  # This takes seconds, so heartbeats must already be running.
 
-        from meshd.inference.torch_engine.arrays import ArrayStage  # noqa: PLC0415  # the same
-        from meshd.inference.torch_engine.gpu_stage import GpuStage  # noqa: PLC0415  # the same
-        from meshd.inference.torch_engine.stage import TorchStage  # noqa: PLC0415  # the same
+        from meshd.inference.torch_engine.arrays import ArrayStage  # noqa: PLC0415  # This imports torch too.
+        from meshd.inference.torch_engine.gpu_stage import GpuStage  # noqa: PLC0415  # This imports torch too.
+        from meshd.inference.torch_engine.stage import TorchStage  # noqa: PLC0415  # This imports torch too.
 
     make = partial(GpuStage, gpu=config.gpu) if config.gpu else TorchStage
     stage = make(

@@ -24,6 +24,7 @@ from meshd.models.dtypes import WIRE_BYTES, wire_dtype
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
+# `float32_stages` groups consecutive layers into one stage until their float32 weights reach this size.
 _MAX_STAGE_BYTES: Final = 256 * MB
 
 
@@ -50,7 +51,7 @@ class ArrayStage:
             return self._stage.state(layers)
 
     def resize_kv(self, kv_bytes: int) -> None:
-        """Do nothing, as there is no pool to resize."""
+        """Do nothing, because the torch engine allocates KV cache per session and has no shared pool."""
 
     def use_threads(self, threads: int) -> None:
         torch.set_num_threads(threads)
@@ -124,8 +125,10 @@ def _plane(buffer: torch.Tensor, start: int, end: int) -> bytes:
 
 
 def float32_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterator[ArrayStage]:
-    """Yield float32 stages for ``layers``. Each takes a second to start, so small layers are grouped up to
-    `_MAX_STAGE_BYTES`."""
+    """Yield consecutive float32 stages that together cover ``layers``.
+
+    A stage takes a second to start, so small layers share a stage of up to `_MAX_STAGE_BYTES`.
+    """
     widened = 4 // WIRE_BYTES[spec.dtype]
     start = layers.start
     for end in range(start + 1, layers.end + 1):

@@ -34,15 +34,22 @@ from transformers.cache_utils import Cache
 from meshd.inference.torch_engine.devices import HOST
 from meshd.inference.torch_engine.kv import GRAIN_TOKENS, PackedState
 
+# The attention function is registered with transformers under this name.
 NAME: Final = "meshd_packed"
+# Prefill attention runs in aligned blocks of this many tokens.
 BLOCK: Final = 32
+# Decoding sessions share an attention call only if they attend to at most this many tokens.
 MAX_BATCHED_KV_TOKENS: Final = 512
+# torch's attention kernel was measured to be batch-invariant up to this many queries per call.
 _MAX_INVARIANT_QUERIES: Final = 191
 
 
 @dataclass(frozen=True, slots=True)
 class SessionRows:
-    """One session's rows of a packed step: positions ``[start, start + n)`` at ``[offset, offset + n)`` of the batch."""
+    """The tokens that one session contributes to a batch.
+
+    The session's positions ``[start, start + n)`` occupy the batch rows ``[offset, offset + n)``.
+    """
 
     state: PackedState
     start: int
@@ -72,7 +79,10 @@ class BlockCall:
 
 @dataclass(frozen=True, slots=True)
 class RowCall:
-    """An attention call for one session's decode ``rows``, each its own batch item, against ``keys``."""
+    """An attention call for one session's decode tokens.
+
+    Each of the ``rows`` is a separate batch item that attends to ``keys``.
+    """
 
     state: PackedState
     rows: slice
@@ -94,9 +104,10 @@ Call = BlockCall | RowCall | GroupCall
 
 
 class StepLayout:
-    """The row layout of one step. Masks are built once per window size and shared by the layers.
+    """Describes which rows of a batch belong to which session in one forward pass.
 
-    The last ``idle`` rows are padding: they belong to no session and attend to nothing.
+    Masks are built once per window size and shared by the layers. The last ``idle`` rows are padding: they belong to no
+    session and attend to nothing.
     """
 
     def __init__(self, segments: Sequence[SessionRows], idle: int = 0) -> None:
@@ -197,7 +208,7 @@ def _mask(queries: torch.Tensor, keys: slice, window: int | None, dtype: torch.d
 
 
 class PackedCache(Cache):
-    """The KV cache passed to the modules. It routes new keys and values to their sessions."""
+    """The KV cache object that transformers' layers receive. It stores new keys and values in each session's buffer."""
 
     is_compileable = False
 
@@ -252,7 +263,7 @@ def laid_out(layout: StepLayout) -> Iterator[PackedCache]:
         _current.pop()
 
 
-def packed_attention(  # noqa: PLR0917 - the signature of transformers' interface
+def packed_attention(  # noqa: PLR0917 - transformers dictates this signature.
     module: Any,
     query: torch.Tensor,
     _key: torch.Tensor,

@@ -38,30 +38,27 @@ from meshd.inference.torch_engine.model import Passes, Skeleton
 from meshd.inference.worker.stage import Item
 from meshd.vocabulary import LayerRange
 
+# Batches are padded to at least this many rows, because a single row may select a different matmul kernel.
 MIN_ROWS: Final = 2
 PLAIN_ROWS: Final = 32  # Matmuls outside a linear module, as in MoE routers, run in blocks of this many rows.
+# Each entry holds a candidate block size, and the batch sizes that must give bit-identical results for it to be used.
 _TEST_SIZES_BY_BLOCK: Final = ((2, (2,)), (8, (3, 5, 8)), (32, (17, 31, 32)), (64, (33, 48, 64)), (128, (65, 100, 128)))
 _SAMPLE_WEIGHTS: Final = 1 << 24  # A test matrix is truncated to this many weights.
+# A test matrix has at most this many distinct random rows, which are repeated to fill it.
 _SAMPLE_OUTPUTS: Final = 256
+# The determinism test runs a session with these numbers of prefill and decode tokens.
 _TEST_PREFILL_ROWS: Final = 70
 _TEST_DECODE_ROWS: Final = 4
-_TEST_STEP_SIZES: Final = (
-    1,
-    33,
-    31,
-    5,
-    1,
-    2,
-    1,
-)  # The test's prompt and decode rows are split into steps of these sizes.
+# The test's prompt and decode rows are split into steps of these sizes.
+_TEST_STEP_SIZES: Final = (1, 33, 31, 5, 1, 2, 1)
+# The determinism test batches its session with a second session of this many tokens.
 _BATCH_MATE_ROWS: Final = 90
-_ROUNDING_VERSION: Final = (
-    2  # Increment this whenever meshd's own operators (experts, attention sinks) change their rounding.
-)
+# Increment this whenever meshd's own operators (experts, attention sinks) change their rounding.
+_ROUNDING_VERSION: Final = 2
 
 
 def at_least_two(rows: int) -> int:
-    """The padded row count for kernels that are batch-invariant from two rows up."""
+    """Return the batch size after padding, for kernels that are batch-invariant only with two or more rows."""
     return max(MIN_ROWS, rows)
 
 
@@ -84,7 +81,10 @@ class Steps(Protocol):
 
 
 def steady(model: nn.Module) -> list[str]:
-    """Limit every linear to its batch-invariant row count. Returns the block size of each shape, for reporting."""
+    """Make every linear layer run in blocks that are small enough to be batch-invariant.
+
+    Returns a description of the block size for each weight shape.
+    """
     blocks: dict[tuple[str, int, int, bool], int] = {}
     for owner, name, child in list(linears.linears(model)):
         shape = (type(child).__name__, int(child.out_features), int(child.in_features), child.bias is not None)
@@ -115,7 +115,7 @@ def steady_alone(model: nn.Module) -> bool:
 
 
 def steady_rows(linear: nn.Module) -> int:
-    """Return the largest batch size at which this type and shape of linear matches batch size 2 bit for bit."""
+    """Return the largest batch size at which this kind of linear layer gives the same bits as at batch size 2."""
     run, x = _cancelling(linear)
     head = _in_pairs(run, x)
     good = MIN_ROWS
@@ -134,11 +134,15 @@ def _in_pairs(run: nn.Module, x: torch.Tensor) -> torch.Tensor:
 
 
 def _cancelling(linear: nn.Module) -> tuple[nn.Module, torch.Tensor]:
-    """Return a test linear of the same kind and shape, and 128 input rows whose outputs are zero but for rounding."""
+    """Return a test layer of the same kind and shape as ``linear``, and 128 input rows for it.
+
+    The terms of every output cancel, so the outputs consist of rounding error only.
+    """
     into = int(linear.in_features)
     out = max(1, min(int(linear.out_features), _SAMPLE_WEIGHTS // into))
     source = torch.Generator().manual_seed(11)
-    # Keep the real output count, since size selects the kernel. Repeat a few rows, since random generation is slow.
+    # The test matrix keeps the real size, which determines the kernel. It repeats a few random rows, because generating
+    # random numbers is slow.
     half = torch.randn(min(out, _SAMPLE_OUTPUTS), into // 2, generator=source).to(torch.bfloat16)
     model = nn.Linear(1, 1, bias=False)
     model.out_features, model.in_features = out, into
@@ -296,10 +300,10 @@ def _sample_bits(skeleton: Skeleton, path: str, device: torch.device) -> Iterato
     yield functional.scaled_dot_product_attention(query, keys, keys.flip(-2), attn_mask=mask)
 
 
-# --- packed sessions, or one at a time --------------------------------------------------------------------------------
-# The allowlist names architectures whose packed results were compared with transformers' own. At start-up the loaded layers also
-# run both in chunks with a cache and in one pass without. Otherwise an unsupported kind of attention or cache would silently give
-# wrong results.
+# --- deciding whether sessions can be batched -------------------------------------------------------------------------
+# `PACKABLE` lists the architectures whose batched (packed) results have been verified against transformers. At
+# start-up, a chunked run with a KV cache is also compared with a single pass without one. Otherwise an unsupported kind
+# of attention or cache would silently give wrong results.
 
 PACKABLE: Final = frozenset({
     "llama", "mistral", "qwen2", "qwen3", "qwen2_moe", "qwen3_moe", "mixtral", "gemma", "gemma2", "gemma3_text", "phi", "phi3",
@@ -309,20 +313,23 @@ PACKABLE: Final = frozenset({
     "hunyuan_v1_dense", "hunyuan_v1_moe", "hyperclovax", "internlm3", "minimax_m2", "ministral", "ministral3", "olmo", "olmo3",
     "persimmon", "seed_oss", "vaultgemma",
 })  # fmt: skip
-# Length-dependent RoPE would let one session change another's frequencies. Dynamic RoPE is safe: it changes only at the model's
-# position limit, where every session ends.
+# These RoPE types depend on the sequence length, so they rule out batching: one session would change another session's
+# frequencies. Dynamic RoPE is safe, because it changes only at the model's position limit, where every session ends.
 _LENGTH_BOUND_ROPE: Final = frozenset({model.KIND})
-# Normal bf16 rounding error is below 0.01.
+# This is the relative error that the start-up tests allow for each dtype. Normal bf16 rounding error is below 0.01.
 _TOLERANCE: Final = {torch.float32: 1e-3, torch.float16: 0.02, torch.bfloat16: 0.05}
 _INT8_TOLERANCE: Final = 0.2  # int8 needs a wider tolerance, because it is compared against bf16 weights.
-# This fraction of rows may mismatch in reduced precision, where rounding can route a few to other experts. A wrong mask
-# would affect most rows.
+# This fraction of tokens may exceed the tolerance in reduced precision, where rounding can route a few tokens to
+# different MoE experts. A wrong attention mask would affect most tokens.
 _MAX_OUTLIER_FRACTION: Final = 0.1
 # An architecture's code may raise any of these when it is sharded or given an unsupported cache.
 _MODEL_CODE_ERRORS: Final = (RuntimeError, LookupError, TypeError, AttributeError, ValueError, AssertionError)
+# The start-up test of chunked computation uses this many tokens.
 _TRIAL_ROWS: Final = 40
+# `sample_output` runs this many tokens through the layers.
 _SAMPLE_ROWS: Final = 8
 _DECODE_ROWS_DIVISOR: Final = 5  # One in this many test rows runs as decode, and the rest as prefill.
+# Sliding windows are shrunk to this many tokens during the start-up test, so that the test exercises them.
 _TRIAL_WINDOW: Final = 12
 # Test inputs are scaled down so that the layers' contribution dominates the residual. That contribution does not
 # shrink, because layers normalise their input.
@@ -339,7 +346,7 @@ def may_pack(config: Any) -> str | None:
 
 
 def use_packed(skeleton: Skeleton) -> None:
-    """Switch the modules to packed attention."""
+    """Switch the model to meshd's attention function, which batches several sessions."""
     skeleton.model.set_attn_implementation(NAME)
 
 
@@ -352,7 +359,10 @@ def use_plain(skeleton: Skeleton) -> None:
 
 
 def sample_range(skeleton: Skeleton) -> LayerRange:
-    """Return the shortest prefix of the loaded layers with every layer type, capped at 8 to keep start-up fast."""
+    """Return the layers to test: the shortest prefix of the loaded layers that includes every layer type.
+
+    At most 8 layers are returned, to keep start-up fast.
+    """
     kinds = skeleton.per_layer.get("layer_types") or [None] * len(skeleton.held)
     wanted, count = set(kinds), 1
     while set(kinds[:count]) != wanted and count < 8:
@@ -374,13 +384,19 @@ def prompt_of(rows: int) -> int:
 
 
 class Chunks(Protocol):
-    """Runs a range in a new session, given each step's end, and returns all outputs. `prompt_of` sets the prompt length."""
+    """A function that runs ``rows`` through ``layers`` in a new session, in chunks, and returns all outputs.
+
+    ``ends`` holds the end position of each chunk. `prompt_of` determines how many rows count as the prompt.
+    """
 
     def __call__(self, layers: LayerRange, rows: torch.Tensor, ends: Sequence[int]) -> torch.Tensor: ...
 
 
 def agrees(passes: Passes, run: Chunks) -> bool:
-    """True if ``run`` in two chunks and one row matches a single pass of the model without a cache."""
+    """Whether a chunked run with a KV cache matches a single pass of the model without a cache.
+
+    ``run`` processes the test input as two chunks followed by a single token.
+    """
     skeleton = passes.skeleton
     layers, rows, ends = _chunked_sample(passes)
     implementation = skeleton.config._attn_implementation
@@ -407,7 +423,7 @@ def comparison(passes: Passes, run: Chunks) -> Callable[[], bool]:
 
 
 def _chunked_sample(passes: Passes) -> tuple[LayerRange, torch.Tensor, list[int]]:
-    """Return the layers, input rows and step ends of a test run (`Chunks`) in two chunks and one row."""
+    """Return the arguments for a `Chunks` test run that processes two chunks and then a single token."""
     skeleton = passes.skeleton
     rows = sample_rows(skeleton, skeleton.at_most(_TRIAL_ROWS))
     total = len(rows)

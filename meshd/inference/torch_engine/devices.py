@@ -52,7 +52,7 @@ def _described(device: torch.device) -> Gpu:
 
 
 def select(name: str) -> torch.device:
-    """Set this process up for the GPU ``name``."""
+    """Configure torch in this process to use the GPU ``name``, and return that device."""
     device = torch.device(name)
     if device.type in ("cuda", "xpu"):
         torch.get_device_module(device).set_device(device)
@@ -64,7 +64,10 @@ def select(name: str) -> torch.device:
 
 
 def identity(device: torch.device) -> tuple[str, ...]:
-    """Return a GPU's type and model, which select its kernels together with torch's version. Empty for the CPU."""
+    """Return a GPU's type and model name, or an empty tuple for the CPU.
+
+    Together with torch's version, these determine which kernels run.
+    """
     return () if device == HOST else (device.type, _described(device).model)
 
 

@@ -56,10 +56,10 @@ class Shape:
 
 
 class UniformStep:
-    """One packed step through layers of the same shape.
+    """The attention state for one batched forward pass through layers that all have the same shape.
 
-    Objects built by `_prepare` must not refer to this one. A reference cycle would keep the sessions alive until the next garbage
-    collection: hundreds of megabytes under load (measured).
+    The closures that `_prepare` builds must not refer to this object. A reference cycle would keep the sessions alive
+    until the next garbage collection, which was measured to retain hundreds of megabytes under load.
     """
 
     def __init__(self, layout: StepLayout, shape: Shape, like: torch.Tensor) -> None:
@@ -162,17 +162,19 @@ def _as_slice(rows: torch.Tensor) -> torch.Tensor | slice:
 
 # --- fused layers -----------------------------------------------------------------------------------------------------
 
+# The layers of these architectures can be fused.
 FAMILY: Final = frozenset({"llama", "mistral", "qwen2", "qwen3"})
 
 # This is part of the arithmetic fingerprint. Increment it whenever these layers change their rounding.
 ARITHMETIC: Final = "fused 3"
+# The table of RoPE cosines and sines grows in steps of this many positions.
 _TABLE_STEP: Final = 1024
 
 Half = Callable[..., torch.Tensor]
 
 
 class FusedLayer(nn.Module):
-    """One decoder layer: two fused matmuls plus the original o and down projections."""
+    """One decoder layer with fused QKV and gate/up matmuls. The output and down projections stay separate."""
 
     def __init__(self, layer: Any, shape: Shape, make: Swap, device: torch.device) -> None:
         super().__init__()
@@ -191,9 +193,9 @@ class FusedLayer(nn.Module):
         self.recipe = AttentionParams(attention.scaling, window=window)
 
     def bound(self) -> tuple[Half, AttentionParams, Half]:
-        """Return closures for the layer's halves before and after attention, with the attention parameters between.
+        """Return (the function to run before attention, the attention parameters, the function to run after attention).
 
-        Closures avoid ``nn.Module`` attribute lookups, which cost as much as the small operators.
+        The functions are closures, because ``nn.Module`` attribute lookups cost as much as the small operators.
         """
         shape, middle, head_norm = self.shape, self.middle, self.head_norm
         qkv, out, gate_up, down = (part.run for part in (self.qkv, self.out, self.gate_up, self.down))
@@ -239,7 +241,7 @@ class FusedLayers(nn.Module):
         self._angles = RopeCache(skeleton.decoder.rotary_emb, self.shape, skeleton.torch_dtype)
 
     def release(self, skeleton: Skeleton) -> None:
-        """Free the weights that the modules no longer need."""
+        """Free the weights of the original transformers layers, which the fused layers have replaced."""
         for layer in skeleton.layers:
             for _, _, child in linears(layer):
                 child.weight = nn.Parameter(child.weight.detach().to("meta"), requires_grad=False)
@@ -344,7 +346,7 @@ def _has_form(layer: Any) -> bool:
 
 
 def _made(make: Swap, *parts: Any) -> nn.Module:
-    """Fuse linears with the same input into one, built by ``make``."""
+    """Use the factory ``make`` to fuse linear layers that share an input into one layer."""
     made = make(*parts)
     if made is None:
         raise NotImplementedError(f"no fast product for {sum(part.out_features for part in parts)} outputs")

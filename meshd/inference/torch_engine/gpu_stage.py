@@ -28,19 +28,18 @@ from meshd.inference.worker.stage import Item, in_passes
 from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import LayerRange
 
+# In deterministic mode, every prefill pass is padded to this many tokens.
 PREFILL_ROWS: Final = CHUNK_ROWS
-DECODE_ROWS: Final = 16  # The decode batch size matches one tile of a GPU's matrix unit.
-_CUDA_GRAPH_BATCH_SIZES: Final = (
-    1,
-    4,
-    16,
-    32,
-)  # In non-deterministic mode, CUDA graphs are captured for these batch sizes.
+# In deterministic mode, every decode pass is padded to this many tokens, which is one tile of a GPU's matrix unit.
+DECODE_ROWS: Final = 16
+# In non-deterministic mode, CUDA graphs are captured for these batch sizes.
+_CUDA_GRAPH_BATCH_SIZES: Final = (1, 4, 16, 32)
+# The best of this many decode steps is used to decide whether a CUDA graph is faster than eager execution.
 _TIMED_STEPS: Final = 3
 
 
 class GpuStage(TorchStage):
-    """A `TorchStage` on the device that torch calls ``gpu``."""
+    """A `TorchStage` that runs on a GPU. ``gpu`` is a torch device name, such as "cuda:0"."""
 
     def __init__(self, folder: Path, layers: LayerRange, gpu: str, **options: Any) -> None:
         self._fixed = False  # If true, passes are padded to fixed shapes.
@@ -85,7 +84,7 @@ class GpuStage(TorchStage):
     # --- start --------------------------------------------------------------------------------------------------------
 
     def _swap_linears(self, _prepack: str, _budget_bytes: int | None) -> str:
-        """Move the weights, one linear at a time, so that the GPU never holds any of them twice."""
+        """Move the weights to the GPU one linear layer at a time, so that the GPU never holds two copies of a weight."""
         skeleton, int8 = self._skeleton, self.dtype == "int8"
         matches = determinism.comparison(self._passes, self._chunks)
         self._passes.focus(self.layers)
@@ -125,7 +124,10 @@ class GpuStage(TorchStage):
 
     @torch.inference_mode()
     def _record_graphs(self, layers: fused.FusedLayers) -> None:
-        """Capture CUDA graphs, keeping only those that are faster and bit-identical, so that ``arith`` is unaffected."""
+        """Capture CUDA graphs, and keep only those that are faster than eager execution and give bit-identical results.
+
+        The graphs therefore do not affect the node's arithmetic fingerprint (``arith``).
+        """
         for size in (DECODE_ROWS,) if self._fixed else _CUDA_GRAPH_BATCH_SIZES:
             eager_s, expected = self._timed(size)
             try:

@@ -21,9 +21,9 @@ def supported(device: torch.device) -> bool:
 
 
 class LayerGraphs:
-    """The CUDA graphs of ``layers``, recorded for residuals like ``x``.
+    """The CUDA graphs of ``layers``, captured for hidden states with the shape, dtype and device of ``x``.
 
-    Raises RuntimeError if the driver cannot record them.
+    Raises RuntimeError if the driver cannot capture them.
     """
 
     def __init__(self, layers: Sequence[FusedLayer], x: torch.Tensor) -> None:

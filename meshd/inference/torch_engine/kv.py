@@ -21,12 +21,18 @@ from meshd.inference.torch_engine.devices import guarded
 from meshd.inference.worker import pages
 from meshd.vocabulary import LayerRange
 
+# Attention reads the KV cache in blocks of this many tokens, so every buffer's capacity is a multiple of it.
 GRAIN_TOKENS: Final = 64
+# Once a KV buffer has reached this many tokens, it grows in steps of this size.
 STRIDE_TOKENS: Final = 256
 
 
 def capacity_for(tokens: int) -> int:
-    """Buffer length for ``tokens``: a multiple of 64 while small, then of 256, because each growth copies the buffer."""
+    """Return the buffer capacity to allocate for ``tokens`` tokens.
+
+    Small buffers are rounded up to a multiple of 64, and larger ones to a multiple of 256, because growing a buffer
+    copies it.
+    """
     grain = GRAIN_TOKENS if tokens <= STRIDE_TOKENS else STRIDE_TOKENS
     return max(1, -(-tokens // grain)) * grain
 
@@ -61,7 +67,10 @@ def grown(old: torch.Tensor | None, like: torch.Tensor, axis: int, capacity: int
 
 
 def _copy(old: torch.Tensor, axis: int, tokens: int, capacity: int) -> torch.Tensor:
-    """A buffer of ``capacity`` along ``axis`` with the first ``tokens`` of ``old``. Raises Busy."""
+    """Copy the first ``tokens`` positions of ``old`` into a new buffer of length ``capacity`` along ``axis``.
+
+    Raises Busy if the GPU is out of memory.
+    """
     with guarded(old.device):
         new = grown(None, old, axis, capacity)
         new.narrow(axis, 0, tokens).copy_(old.narrow(axis, 0, tokens))
@@ -76,15 +85,21 @@ class SessionState:
     def __init__(self, layers: LayerRange, *, logs: bool, token_bytes: int = 0) -> None:
         self.layers = layers
         self.token_bytes = token_bytes
-        self.logs = logs  # This is False for the exit stage, which sends no hidden states downstream.
+        # Only stages that send hidden states downstream log them, so this is False for the last pipeline stage.
+        self.logs = logs
         self.have = 0
-        # The boundary log starts at this position, because a replicated session may arrive without its earlier part.
+        # The log of sent hidden states starts at this position, because a replicated KV cache may arrive without the
+        # log's earlier part.
         self.log_from = 0
         self._wanted = 0
         self._log: torch.Tensor | None = None
 
     def truncate(self, n: int) -> None:
-        """Drop positions from ``n`` on. A state that cannot be cut there drops more, so check ``have`` afterwards."""
+        """Drop the positions from ``n`` on.
+
+        A cache that cannot be truncated at ``n`` drops more positions, so callers must check the new length in
+        ``have``.
+        """
         self.have = min(self.have, n)
 
     def reserve(self, tokens: int) -> None:
@@ -92,7 +107,7 @@ class SessionState:
         self._wanted = max(self._wanted, tokens)
 
     def bytes_for(self, tokens: int) -> int:
-        """The size of this state at a length of ``tokens``."""
+        """Return how many bytes this session's state needs when it holds ``tokens`` tokens."""
         return _whole_blocks(max(tokens, self._wanted)) * self.token_bytes
 
     def copy_from(self, source: SessionState, tokens: int) -> None:
@@ -115,7 +130,7 @@ class SessionState:
         return self._log[start:end]
 
     def log(self, start: int, rows: torch.Tensor) -> None:
-        """Keep ``rows`` as positions ``start`` onwards of the boundary log."""
+        """Record the output hidden states ``rows`` from position ``start`` on, for replay after a failover."""
         if not self.logs:
             return
         end = start + len(rows)
@@ -143,7 +158,10 @@ class PackedState(SessionState):
         self.whole: torch.Tensor | None = None
 
     def put(self, layer: int, start: int, keys: torch.Tensor, values: torch.Tensor) -> None:
-        """Write ``[heads, n, head_dim]`` at position ``start`` of the sub-range's ``layer``-th layer."""
+        """Store ``keys`` and ``values``, each shaped ``[heads, n, head_dim]``, from position ``start`` on.
+
+        ``layer`` counts from the session's first layer.
+        """
         end = start + keys.shape[1]
         held = self._buffer_for(layer, keys, end)
         held[0, :, start:end] = keys
@@ -179,7 +197,10 @@ class PackedState(SessionState):
         super().copy_from(source, tokens)  # This comes last, so that the state stays empty if memory runs out.
 
     def shrink(self, tokens: int) -> None:
-        """Keep the first ``tokens``, in buffers of that size (`worker.state.ShrinkingState`). Raises Busy."""
+        """Truncate the session to ``tokens`` tokens, and shrink its buffers to fit (`worker.state.ShrinkingState`).
+
+        Raises Busy if the GPU has no memory for the new buffers.
+        """
         self.truncate(tokens)
         self._wanted = self.have
         capacity = _whole_blocks(self.have)
@@ -193,7 +214,7 @@ class PackedState(SessionState):
             self._log = _copy(self._log, 0, self.have, capacity)
 
     def layer(self, layer: int) -> torch.Tensor:
-        """The buffer of the sub-range's ``layer``-th layer: keys are ``[0]``, values ``[1]``."""
+        """Return the KV buffer of the session's ``layer``-th layer. Index 0 holds the keys, and index 1 the values."""
         held = self.buffers[layer]
         if held is None:
             raise LookupError(f"layer {layer} of {self.layers} has no keys yet")
@@ -287,7 +308,7 @@ class SingleState(SessionState):
             self.forget()
 
     def forget(self) -> None:
-        """Empty the session."""
+        """Discard the session's KV cache, and reset its length to zero."""
         self.cache = None
         self.have = 0
 

@@ -23,11 +23,14 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 
+# This is torch's compiler package, which is replaced with a stub.
 _COMPILER: Final = "torch._dynamo"
 # transformers' masks import this submodule, which works without the rest of the compiler.
 _STANDALONE_SUBMODULE: Final = "torch._dynamo._trace_wrapped_higher_order_op"
+# The modules for symbolic shapes and computer algebra are also replaced with stubs.
 _SYMBOLS: Final = "torch.fx.experimental.symbolic_shapes"
 _ALGEBRA: Final = "sympy"
+# Importing this package triggers the patch that makes torch report no distributed support.
 _MODELS: Final = "transformers"
 
 
@@ -140,7 +143,10 @@ def _disable(function: Callable[..., Any] | None = None, *_args: Any, **_options
 
 
 def _for_numbers(name: str, answer: Callable[[Any], Any]) -> Callable[..., Any]:
-    """A stub for the function ``name`` of `symbolic_shapes` that applies ``answer`` to non-symbolic numbers."""
+    """Return a stub for the function ``name`` of torch's `symbolic_shapes` module.
+
+    The stub returns ``answer(value)`` for a plain bool or int, and calls the real function for any other value.
+    """
 
     def function(value: Any, *more: Any, **options: Any) -> Any:
         return (
@@ -158,6 +164,7 @@ def _sym_eq(one: Any, other: Any) -> Any:
     return _real(_SYMBOLS).sym_eq(one, other)
 
 
+# This maps each stubbed module to the functions that its stub provides.
 _FUNCTIONS: Final[Mapping[str, Mapping[str, Any]]] = {
     _COMPILER: {"assume_constant_result": _unmarked, "allow_in_graph": _unmarked, "disable": _disable},
     _SYMBOLS: {

@@ -30,14 +30,18 @@ from transformers.pytorch_utils import Conv1D
 from meshd.errors import ModelRefused
 from meshd.inference.torch_engine import devices
 
-# Input widths must be multiples of this, or the kernel reads out of bounds and crashes (measured).
+# The int8 kernel's input width is padded to a multiple of this. With other widths, the kernel reads out of bounds and
+# crashes.
 _INT8_GRAIN = 16
-UNLIMITED = 1 << 30  # This block size disables blocking.
-_TILE_BYTES: Final = 2 << 20  # A tile of upcast weights of this size fits in a core's cache together with its source.
+UNLIMITED = 1 << 30  # With this block size, a batch is never split into blocks.
+# Weights are upcast in tiles of this size, so that a tile and its source both fit in a CPU core's cache.
+_TILE_BYTES: Final = 2 << 20
 _GPU_TILE_WEIGHTS: Final = 16 << 20  # A GPU dequantises this many weights at a time, to bound scratch memory.
-_MIN_FP32_ROWS: Final = 4  # Smaller float32 batches would use different kernels.
+# float32 batches are padded to this many rows, because smaller batches would use different kernels.
+_MIN_FP32_ROWS: Final = 4
+# This is true inside `prefill_mode`.
 _prompts: Final[ContextVar[bool]] = ContextVar("_prompts", default=False)
-# A factory that builds a replacement for one linear, or for several with the same input.
+# A `Swap` is a factory that builds a replacement for one linear layer, or for several that share an input.
 Swap = Callable[..., nn.Module | None]
 
 # These MoE router modules are never replaced, because they are small and int8 would degrade expert selection.
@@ -46,8 +50,11 @@ ROUTER_NAMES = frozenset({"gate", "router", "shared_expert_gate"})
 
 @dataclass(frozen=True, slots=True)
 class WeightFacts:
-    """Placeholder for a weight that a drop-in has freed, since some modules read its dtype. Computing with it raises, whereas a
-    tensor without storage would silently give garbage."""
+    """The dtype, device and shape of a weight tensor that has been freed.
+
+    This object takes the weight's place, because some modules read its dtype. Computing with it raises an error,
+    whereas a tensor without storage would silently give garbage.
+    """
 
     dtype: torch.dtype
     device: torch.device
@@ -59,14 +66,17 @@ class WeightFacts:
 
 
 class RowBlocks(nn.Module):
-    """The base class of the replacement linears. It flattens its input and calls `product` on blocks of ``rows``."""
+    """The base class of the replacements for `nn.Linear`.
+
+    It flattens its input, and multiplies at most ``rows`` rows at a time by calling `product`.
+    """
 
     in_features: int
     out_features: int
     rows: int
 
     def like(self, linear: nn.Linear) -> nn.Module:
-        """Return a drop-in of the same kind, with the weights of ``linear``."""
+        """Return a replacement layer of the same class as this one, with the weights of ``linear``."""
         return type(self)(linear)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
@@ -82,7 +92,7 @@ class RowBlocks(nn.Module):
 
 
 class PrepackedLinear(RowBlocks):
-    """A bf16 linear whose weight is prepacked in oneDNN's layout."""
+    """A bf16 linear layer whose weight is prepacked in oneDNN's layout."""
 
     def __init__(self, linear: nn.Linear) -> None:
         super().__init__()
@@ -99,12 +109,12 @@ class PrepackedLinear(RowBlocks):
 
 
 class DualPathLinear(RowBlocks):
-    """A linear that uses its stored weights for decode, and upcasts them for prefill."""
+    """A linear layer that uses its stored weights for decode, and upcasts them for prefill."""
 
     widened: Widened | None
 
     def run(self, flat: torch.Tensor) -> torch.Tensor:
-        """Multiply rows by the stored or the widened weights: ``[n, in] -> [n, out]``."""
+        """Multiply rows by the weights, which are upcast during prefill: ``[n, in] -> [n, out]``."""
         return self.widened.run(flat) if self.widened is not None and _prompts.get() else super().run(flat)
 
     def wide_tiles(self, dtype: torch.dtype, rows: int) -> Iterator[torch.Tensor]:
@@ -113,15 +123,16 @@ class DualPathLinear(RowBlocks):
 
 
 class Int8Linear(DualPathLinear):
-    """A linear with int8 weights and one scale per output row. Activations stay in bf16."""
+    """A linear layer with int8 weights and one scale per output row. Activations stay in bf16."""
 
     def __init__(self, linear: nn.Linear) -> None:
         super().__init__()
         self.in_features, self.out_features = linear.in_features, linear.out_features
         self.bias = linear.bias
         weight = linear.weight.detach().float()
-        # Round the scale before dividing: outputs are multiplied by the rounded scale, so a row could be off by half a per cent
-        # (measured: 95.2 % instead of 94.4 % of greedy choices match bf16).
+        # The scale is rounded before the weights are divided by it, because outputs are multiplied by the rounded
+        # scale. Otherwise a row could be off by 0.5 %. In a measurement, this raised the greedy tokens that match bf16
+        # from 94.4 % to 95.2 %.
         scales = (weight.abs().amax(1) / 127).clamp_min(1e-12).to(linear.weight.dtype)
         quantised = (weight / scales.float()[:, None]).round().clamp(-127, 127).to(torch.int8)
         self.weight = WeightFacts.of(linear.weight)
@@ -147,17 +158,17 @@ class Int8Linear(DualPathLinear):
 
 
 class GpuInt8Linear(Int8Linear):
-    """A linear that dequantises its int8 weights for every matmul, as torch has no int8 kernel that all GPUs share."""
+    """A linear layer that dequantises its int8 weights for every matmul, as torch has no int8 kernel for all GPUs."""
 
     def product(self, flat: torch.Tensor) -> torch.Tensor:
-        """Widen the weights and multiply rows by them: ``[n, in] -> [n, out]``."""
+        """Dequantise the weights and multiply rows by them: ``[n, in] -> [n, out]``."""
         tiles = self.wide_tiles(flat.dtype, max(1, _GPU_TILE_WEIGHTS // self.in_features))
         out = torch.cat([functional.linear(flat, tile) for tile in tiles], 1)
         return out if self.bias is None else out + self.bias
 
 
 class StoredLinear(DualPathLinear):
-    """A linear on bf16 weights mapped from the checkpoint. It may combine several linears with the same input."""
+    """A linear layer whose bf16 weights are memory-mapped from the checkpoint. It may fuse several layers that share an input."""
 
     def __init__(self, *parts: nn.Linear) -> None:
         super().__init__()
@@ -181,7 +192,7 @@ class StoredLinear(DualPathLinear):
 
 
 class Widened(RowBlocks):
-    """Wraps a linear, and converts its weights to a fast native dtype only during the multiplication."""
+    """Wraps a linear layer, and upcasts its weights to a fast native dtype only during the multiplication."""
 
     def __init__(self, narrow: DualPathLinear) -> None:
         super().__init__()
@@ -196,9 +207,9 @@ class Widened(RowBlocks):
         return Widened(self._narrow(linear))
 
     def run(self, flat: torch.Tensor) -> torch.Tensor:
-        """Multiply rows by the widened weights: ``[n, in] -> [n, out]``.
+        """Multiply rows by the upcast weights: ``[n, in] -> [n, out]``.
 
-        Each tile is applied to all rows before the next is widened.
+        Each tile of weights is applied to all rows before the next tile is upcast.
         """
         out = flat.new_empty(len(flat), self.out_features)
         wide, start = flat.to(self._dtype), 0
@@ -218,7 +229,7 @@ def prepacks() -> bool:
 
 @contextmanager
 def prefill_mode() -> Iterator[None]:
-    """Treat all rows as prefill within this context."""
+    """Make the linear layers use their prefill path, with upcast weights, inside this ``with`` block."""
     token = _prompts.set(True)
     try:
         yield
@@ -227,7 +238,7 @@ def prefill_mode() -> Iterator[None]:
 
 
 class BlockedLinear(RowBlocks, nn.Linear):
-    """A plain linear that runs on at most ``rows`` rows at a time, and never on a single leftover row."""
+    """An ordinary linear layer that multiplies at most ``rows`` rows at a time, and pads a single leftover row."""
 
     def __init__(self, linear: nn.Linear) -> None:
         nn.Module.__init__(self)
@@ -241,8 +252,10 @@ class BlockedLinear(RowBlocks, nn.Linear):
 
 
 def in_blocks(run: Callable[[torch.Tensor], Any], flat: torch.Tensor, rows: int, fewest: int = 2) -> Any:
-    """Apply ``run`` to blocks of ``rows`` rows and join the outputs (one tensor or several). The last block is padded to
-    ``fewest`` rows."""
+    """Apply ``run`` to ``flat`` in blocks of ``rows`` rows, and concatenate the outputs.
+
+    ``run`` may return a tensor or a tuple of tensors. The last block is padded to at least ``fewest`` rows.
+    """
     last = len(flat) % rows
     whole = functional.pad(flat, (0, 0, 0, fewest - last)) if 0 < last < fewest else flat
     parts = [run(block) for block in whole.split(rows)]
@@ -252,7 +265,7 @@ def in_blocks(run: Callable[[torch.Tensor], Any], flat: torch.Tensor, rows: int,
 
 
 def joined(parts: Sequence[nn.Linear]) -> nn.Linear:
-    """Fuse linears with the same input into one."""
+    """Fuse linear layers that share an input into one layer."""
     if len(parts) == 1:
         return parts[0]
     whole = nn.Linear(1, 1, bias=False)
@@ -270,7 +283,10 @@ def _joined_bias(parts: Sequence[nn.Linear]) -> nn.Parameter | None:
 
 
 def replace_conv1d(root: nn.Module) -> None:
-    """Replace transposed linears (GPT-2's) by ordinary ones, so that they can be prepacked and blocked too."""
+    """Replace GPT-2's `Conv1D` layers, which are transposed linear layers, with `nn.Linear`.
+
+    They can then be prepacked and run in blocks like any other linear layer.
+    """
     for owner in root.modules():
         for name, child in list(owner.named_children()):
             if isinstance(child, Conv1D):
@@ -282,7 +298,10 @@ def replace_conv1d(root: nn.Module) -> None:
 
 
 def routers(root: nn.Module) -> Iterator[nn.Module]:
-    """Yield the MoE routers that are not linears: leaf modules with a 2-D ``weight``, other than per-head norms."""
+    """Yield the MoE router modules that are not `nn.Linear` layers.
+
+    They are recognised as leaf modules that have a 2-D ``weight`` and are not per-head norms.
+    """
     for module in root.modules():
         matrix = module._parameters.get("weight")
         known = isinstance(module, nn.Linear | nn.Embedding | nn.modules.conv._ConvNd) or any(
@@ -301,7 +320,7 @@ def linears(root: nn.Module) -> Iterator[tuple[nn.Module, str, nn.Module]]:
 
 
 def prepack(*parts: nn.Linear) -> nn.Module | None:
-    """Fuse linears into one with prepacked bf16 weights. Returns None if that is unsupported or gives wrong results."""
+    """Fuse linear layers into one with prepacked bf16 weights. Returns None if that is unsupported or gives wrong results."""
     linear = joined(parts)
     if linear.weight.dtype != torch.bfloat16:
         return None
@@ -316,7 +335,7 @@ def prepack(*parts: nn.Linear) -> nn.Module | None:
 
 
 def quantise(*parts: nn.Linear) -> nn.Module | None:
-    """Fuse linears into one with int8 weights. Raises ModelRefused where this machine's torch has no such kernel."""
+    """Fuse linear layers into one with int8 weights. Raises ModelRefused if torch has no int8 kernel on this machine."""
     linear = joined(parts)
     try:
         small = Int8Linear(linear)
@@ -327,14 +346,17 @@ def quantise(*parts: nn.Linear) -> nn.Module | None:
 
 
 def on_gpu(*parts: nn.Linear, device: torch.device, int8: bool) -> nn.Module:
-    """Fuse linears into one on the host, quantise it there if ``int8``, and move it to the GPU ``device``."""
+    """Fuse linear layers into one on the host, quantise it if ``int8`` is set, and move it to the GPU ``device``."""
     made = (GpuInt8Linear if int8 else BlockedLinear)(joined(parts))
     devices.move(made, device)
     return made
 
 
 def swap(root: nn.Module, make: Swap) -> int:
-    """Replace plain linears below ``root`` by what ``make`` returns (None keeps one). Returns how many were replaced."""
+    """Replace each `nn.Linear` under ``root`` with ``make(layer)``, and return how many were replaced.
+
+    A layer stays unchanged if ``make`` returns None.
+    """
     made = 0
     for owner, name, child in list(linears(root)):
         if type(child) is nn.Linear and name not in ROUTER_NAMES:
@@ -357,11 +379,12 @@ def _close(got: torch.Tensor, expected: torch.Tensor) -> bool:
 
 NAME: Final = "meshd_experts"
 _MIN_ROWS: Final = 2
-_MAX_ROWS: Final = 32  # Larger batches change the kernels' summation order.
+# An expert processes at most this many tokens at a time, because larger batches change the kernels' summation order.
+_MAX_ROWS: Final = 32
 
 
 def use_experts(model: Any) -> None:
-    """Let every mixture-of-experts layer of ``model`` run through `experts`."""
+    """Make every mixture-of-experts layer of ``model`` use the batch-invariant function `experts`."""
     for module in model.modules():
         if hasattr(module, "is_transposed") and hasattr(module, "has_gate") and hasattr(module, "config"):
             module.config._experts_implementation = NAME

@@ -63,7 +63,7 @@ DTYPES: Final[dict[str, torch.dtype]] = {
 
 
 class PassThrough(nn.Module):
-    """Placeholder for a module of another stage."""
+    """An identity module that replaces a module which belongs to another pipeline stage."""
 
     def forward(self, x: Any = None, *_args: Any, **_kwargs: Any) -> Any:
         return x
@@ -106,7 +106,10 @@ class Skeleton:
         return self.held.start == 0
 
     def at_most(self, rows: int) -> int:
-        """Cap ``rows`` at the model's position limit, beyond which learned positions end and some RoPE types change."""
+        """Cap the token count ``rows`` at the model's context length.
+
+        Beyond that length there are no learned position embeddings, and some RoPE types change their frequencies.
+        """
         context = getattr(self.config, "max_position_embeddings", None)
         return min(rows, context) if isinstance(context, int) and context > 0 else rows
 
@@ -213,7 +216,7 @@ def _prune(model: Any, parts: ModelParts, checkpoint: TensorIndex, held: LayerRa
 
 
 def numbered(layer: nn.Module) -> list[tuple[nn.Module, str]]:
-    """The submodules that store the layer's number, each with the attribute name."""
+    """Return (submodule, attribute name) for each attribute within ``layer`` that stores the layer's index."""
     return [
         (module, name)
         for module in layer.modules()
@@ -421,7 +424,7 @@ class Passes:
         return out.logits[0]
 
     def embed(self, ids: torch.Tensor) -> torch.Tensor:
-        """The input of layer 0 for ``ids``."""
+        """Return the input embeddings of the tokens ``ids``, exactly as layer 0 receives them."""
         first = LayerRange(self.skeleton.held.start, self.skeleton.held.start + 1)
         self.focus(first)
         self._stop_at_entry = True

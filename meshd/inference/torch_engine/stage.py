@@ -1,10 +1,11 @@
-"""The torch pipeline stage: a worker's layers and the computations on them.
+"""The pipeline stage that runs a range of a model's layers with torch.
 
-Handles tensors, session states and steps, but not sockets, queues, sampling or budgets. Single-threaded. A session and its state
-belong to one sub-range of the held layers.
+The stage handles tensors, session states and forward passes, but not sockets, queues, sampling or memory budgets. It is
+single-threaded. Each session uses one sub-range of the loaded layers.
 
-With deterministic arithmetic (see `determinism`), a row's result depends only on the session's tokens and schedule, not on
-chunking, batching or replay. Errors: `ModelRefused` at construction; `NeedRows` and `RangeNotHeld` before a step computes.
+In deterministic mode (see `determinism`), a token's result depends only on the session's tokens and on which of them
+run as prefill. It does not depend on chunking, batching or replay. The constructor raises `ModelRefused`. A step raises
+`NeedRows` or `RangeNotHeld` before it computes anything.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from meshd.vocabulary import LayerRange
 
 __all__ = ["Item", "SessionState", "TorchStage"]
 
+# The start-up benchmark measures prefill speed with this many tokens.
 _MEASURED_ROWS: Final = 64
 
 
@@ -58,7 +60,8 @@ class TorchStage:
         report = progress or (lambda _done: None)
         self.layers = layers
         self.warnings: list[str] = []
-        self.blocks: list[str] = []  # This reports the batch-invariant block size of each kind of linear.
+        # These strings describe the batch-invariant block size of each kind of linear layer.
+        self.blocks: list[str] = []
         self._skeleton = skeleton = build(folder, layers, dtype)
         self.dtype = skeleton.dtype
         self.num_layers = skeleton.num_layers
@@ -217,11 +220,11 @@ class TorchStage:
         return StepLayout(segments, idle), rows
 
     def _pass_rows(self, _first: Item, rows: int, /) -> int:
-        """Return the number of rows that a pass computes for ``rows`` real ones, padding included."""
+        """Return the batch size of a forward pass over ``rows`` tokens, including padding."""
         return self._computed_rows(rows)
 
     def _fused_logits(self, layers: fused.FusedLayers, rows: torch.Tensor, n: int) -> torch.Tensor:
-        """The logits of the first ``n`` of ``rows``, on the host."""
+        """Return the logits for the first ``n`` hidden states in ``rows``, as a CPU tensor."""
         return layers.logits(rows)[:n]
 
     def _packed_residual(self, layers: LayerRange, items: Sequence[Item]) -> torch.Tensor:
@@ -277,7 +280,10 @@ class TorchStage:
         return state.cache
 
     def _drop_for_recompute(self, item: Item) -> None:
-        """Drop a session whose LongRoPE set changes in this step, if the architecture cannot mix keys of both sets."""
+        """Discard a session's KV cache if this step crosses the LongRoPE length limit.
+
+        This applies only to architectures that cannot mix keys computed with the short and the long frequencies.
+        """
         limit, state = self._passes.recompute_length, item.state
         if limit is None or not isinstance(state, SingleState) or max(item.whole_prompt_len, state.counts_as) > limit:
             return
@@ -367,7 +373,7 @@ class TorchStage:
         return state.boundary(0, start)
 
     def _swap_linears(self, prepack: str, budget_bytes: int | None, /) -> str:
-        """Swap in faster linears, and return the name of the kernel path that was chosen."""
+        """Replace the model's linear layers with faster ones, and return the name of the chosen kernel path."""
         model = self._skeleton.model
         copy = sum(child.weight.nbytes for _, _, child in linears.linears(model) if isinstance(child, torch.nn.Linear))
         fits = budget_bytes is None or self._count_private() + copy <= budget_bytes
@@ -386,16 +392,19 @@ class TorchStage:
         return path if swapped else "plain"
 
     def _keep_head_narrow(self) -> None:
-        """Skip the prefill dtype conversion for the output head, the largest weight: only one row of a prompt reaches it."""
+        """Disable the upcasting of weights during prefill for the output head.
+
+        The head is the largest weight matrix, and only one token of a prompt goes through it.
+        """
         head = self._skeleton.model.get_output_embeddings() if self._fused is None else self._fused.head
         if isinstance(head, linears.DualPathLinear):
             head.widened = None
 
     def _swap_checked(self, make: linears.Swap) -> bool:
-        """Swap in faster linears, check their results, and return whether they are in use.
+        """Replace the linear layers with faster ones, check the results, and return whether the replacements were kept.
 
         The replacements expose no weights, so an architecture that reads weights directly (such as Mamba during decode)
-        keeps the plain linears.
+        keeps its original layers.
         """
         skeleton, passes = self._skeleton, self._passes
         before = determinism.sample_output(passes)

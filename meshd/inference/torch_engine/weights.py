@@ -27,7 +27,7 @@ from transformers.core_model_loading import WeightConverter, WeightRenaming, ren
 from meshd.errors import ModelRefused
 from meshd.vocabulary import LayerRange
 
-MAX_HEADER_BYTES: Final = 100 << 20  # This is the safetensors format's own limit.
+MAX_HEADER_BYTES: Final = 100 << 20  # A safetensors header may be at most this large, which is the format's own limit.
 # Weights are paged in by chunks of this size, for smooth progress reports and bounded temporary memory.
 TOUCH_BYTES: Final = 32 << 20
 
@@ -122,7 +122,7 @@ class TensorIndex:
         return self._file(self.files[name], name).view(name)
 
     def holds(self, tensor: torch.Tensor) -> bool:
-        """True when the tensor is a view of one of the files."""
+        """Whether the tensor points into one of the memory-mapped checkpoint files."""
         return any(file.holds(tensor) for file in self._open.values())
 
     def _file(self, name: str, wanted: str) -> TensorFile:
@@ -218,7 +218,7 @@ AFTER_LAYERS: Final = frozenset({
 
 @dataclass(frozen=True, slots=True)
 class ModelParts:
-    """The locations of the decoder, layers, embedding and head in a causal language model, for cutting it into stages."""
+    """The locations of the decoder, layers, embedding and output head in a causal language model, for sharding it."""
 
     decoder: Any  # This module's child named ``layers_name`` holds the layers.
     layers_name: str
@@ -231,7 +231,7 @@ class ModelParts:
 
 
 def anatomy(model: Any) -> ModelParts:
-    """Find decoder, layers, embedding and head. Raises ModelRefused if the model is not built that way."""
+    """Locate the model's decoder, layers, embedding and output head. Raises ModelRefused if it has another structure."""
     config = model.config.get_text_config()
     decoder = model.get_decoder() if hasattr(model, "get_decoder") else None
     if decoder is None or decoder is model:
@@ -322,7 +322,7 @@ def place(
 
 
 class _Placer:
-    """Maps a tensor to a readable label of its place, or to None if this range does not need it."""
+    """Decides which checkpoint tensors a layer range needs, and gives them labels such as "layer 17" or "head"."""
 
     def __init__(self, model: Any, parts: ModelParts, layers: LayerRange) -> None:
         self._kind = type(model).__name__
@@ -343,7 +343,8 @@ class _Placer:
         if target.startswith(parts.embedding_path):
             return "embedding" if self._first or (self._last and parts.tied) else None
         if parts.head_path and target.startswith(parts.head_path):
-            return "head" if self._last else None  # A tied head stores at most a bias here.
+            # If the output head is tied to the embedding, the only tensor under this path can be a bias.
+            return "head" if self._last else None
         child = next((name for path, name in self._children.items() if target.startswith(path)), None)
         if child in BEFORE_LAYERS:
             return "embedding" if self._first else None

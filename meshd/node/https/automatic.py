@@ -33,7 +33,8 @@ RENEWAL_S: Final = 30 * 86400
 _MAX_CACHED_CERTIFICATES: Final = 32
 # This code already existed on this date, so an earlier system time must be wrong.
 _KNOWN_PAST: Final = datetime.datetime(2026, 12, 1, tzinfo=datetime.UTC)
-# A larger clock lag triggers a warning. With one more renewal period of lag, new certificates would already be expired.
+# The node warns if its clock is behind by more than this. With one more renewal period of lag, its new certificates
+# would already be expired.
 _MAX_CLOCK_LAG_S: Final = https_authority.LEAF_DAYS * 86400 - 3 * RENEWAL_S
 
 _log = logging.getLogger(__name__)
@@ -73,7 +74,7 @@ class RoomCertificates:
         return [warning]
 
     def covers(self, host: str) -> bool:
-        """Return whether a client that trusts the room's CA accepts this node as ``host``, which is one of its own."""
+        """Return whether the cluster's CA can certify ``host``, which is one of this node's names or addresses."""
         permitted = {"localhost", *self._given, *filter(is_private, self._names)}
         return is_literal(host) or not permitted.isdisjoint(spelled([host]))
 

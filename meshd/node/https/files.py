@@ -25,8 +25,11 @@ from meshd.links.identity.certificates import secret_file
 from meshd.node.https.formats import FormatError, ordered_chain, parse_certificates, parse_private_key
 from meshd.vocabulary import MB
 
+# The certificate files are checked for changes at this interval.
 POLL_S: Final = 2.0
+# A certificate or key file may be at most this large.
 _MAX_BYTES: Final = MB
+# The node starts to warn this long before its certificate expires.
 _EXPIRY_NOTICE: Final = datetime.timedelta(days=14)
 
 _Parsed = TypeVar("_Parsed")
@@ -47,7 +50,7 @@ class CertificatePair:
 
     @classmethod
     def load(cls, chain: Path, key: Path) -> CertificatePair:
-        """Load both files. Raises LocalError naming the flag, the file and the cause."""
+        """Load a certificate chain and its private key. Raises LocalError, which names the flag, the file and the cause."""
         found = _parse(parse_certificates, chain, "--tls-cert")
         secret, secret_pem = _parse(parse_private_key, key, "--tls-key")
         ordered = ordered_chain(found, secret)
@@ -136,7 +139,8 @@ class CertificateFiles:
             return [f"{subject} is not valid until {begin:%Y-%m-%d}: check this device's clock"]
         if now > end:
             return [f"{subject} expired on {end:%Y-%m-%d}, so clients refuse it: renew it, or set this clock"]
-        # A certificate that lasts only days would otherwise cause a permanent warning, although its renewal works.
+        # Once a renewal has worked, the notice period is at most a quarter of the certificate's lifetime. Otherwise a
+        # certificate that lasts only days would cause a permanent warning.
         notice = min(_EXPIRY_NOTICE, (end - begin) / 4) if self._is_renewed_in_time else _EXPIRY_NOTICE
         return [f"{subject} expires on {end:%Y-%m-%d}: renew it"] if end - now < notice else []
 

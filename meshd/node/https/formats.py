@@ -38,7 +38,7 @@ _PARSE_ERRORS: Final = (
     x509.DuplicateExtension,
     x509.UnsupportedGeneralNameType,
 )
-_NEEDS_PASSWORD: Final = "needs a password; `openssl pkey -in FILE -out NEW` removes it"  # noqa: S105 - a message
+_NEEDS_PASSWORD: Final = "needs a password; `openssl pkey -in FILE -out NEW` removes it"  # noqa: S105 - This is no secret.
 
 
 class FormatError(Exception):
@@ -81,7 +81,10 @@ def parse_private_key(data: bytes) -> tuple[PrivateKeyTypes, bytes]:
 
 
 def ordered_chain(certificates: Sequence[x509.Certificate], key: PrivateKeyTypes) -> list[x509.Certificate]:
-    """Return the certificate of ``key`` that expires last, followed by its issuers; [] if the key has no certificate."""
+    """Build the certificate chain for ``key``, or return an empty list if no certificate matches the key.
+
+    The chain starts with the matching certificate that expires last, followed by its issuers.
+    """
     latest_first = sorted(certificates, key=lambda each: each.not_valid_after_utc, reverse=True)
     leaves = [each for each in latest_first if each.public_key() == key.public_key()]
     others = [each for each in dict.fromkeys(latest_first) if each not in leaves]
@@ -91,7 +94,7 @@ def ordered_chain(certificates: Sequence[x509.Certificate], key: PrivateKeyTypes
     while issuer := next((each for each in others if each.subject == chain[-1].issuer), None):
         chain.append(issuer)
         others.remove(issuer)
-    return chain + others  # Some clients need the cross-signed certificates among the rest.
+    return chain + others  # The remaining certificates are kept, because some clients need cross-signed ones.
 
 
 def _as_pem(key: PrivateKeyTypes) -> bytes:
@@ -137,5 +140,5 @@ def _sequence_length(data: bytes) -> int:
 
 
 def _without_encoding(data: bytes) -> bytes:
-    """Return PEM without the zero bytes of UTF-16, and without the escaped line breaks of a JSON string."""
+    """Normalise PEM data by removing UTF-16 zero bytes and converting JSON-escaped line breaks to real ones."""
     return re.sub(rb"\\[rn]", b"\n", data.replace(b"\0", b""))

@@ -30,7 +30,7 @@ _CA_INSTALL_STEPS: Final = (
 
 
 def check(config: Config) -> None:
-    """Raise LocalError if a node with these settings could not speak HTTPS."""
+    """Raise LocalError if a node with these settings could not serve HTTPS."""
     if config.tls_cert and config.tls_key:
         CertificatePair.load(config.tls_cert, config.tls_key)
     elif config.http and not config.http.is_loopback and not config.mesh_key_path.exists():
@@ -92,9 +92,10 @@ class HttpsService:
         return replace(guards, names=guards.names.union(host for host in hosts if "*" not in host))
 
     def certified(self, *addresses: Endpoint) -> Endpoint:
-        """Return the first of this node's ``addresses`` that its certificate covers, else its name in that certificate.
+        """Return an address of this node for which its TLS certificate is valid.
 
-        Without either, the first address is returned, and `name_warning` says what to do.
+        This is the first of ``addresses`` that the certificate covers, or else the node's host name in the certificate.
+        If there is neither, the first address is returned, and `name_warning` explains the problem.
         """
         first = addresses[0]
         hosts = [address.host for address in addresses]
@@ -109,11 +110,11 @@ class HttpsService:
         return covers(source.hosts, host) if isinstance(source, CertificateFiles) else source.covers(host)
 
     def url(self, *addresses: Endpoint) -> str:
-        """Return the URL of the `certified` address."""
+        """Return this node's HTTPS URL, with a host that its certificate covers if there is one."""
         return self.certified(*addresses).url(https=True)
 
     def name_warning(self, http: Endpoint) -> str:
-        """Return a warning if no URL of the node at ``http`` is valid for its certificate, else ""."""
+        """Return a warning if the certificate covers no known name or address of this node, or else an empty string."""
         if self._covers(self.certified(http).host):
             return ""
         return (
@@ -122,7 +123,7 @@ class HttpsService:
         )
 
     def warnings(self, http: Endpoint) -> list[str]:
-        """Return the reasons why clients refuse the certificate of the node at ``http``, or soon will."""
+        """Return warnings about problems that make clients reject this node's certificate, now or soon."""
         return [*self._source.warnings, *filter(None, [self.name_warning(http)])]
 
     def trust(self, http: Endpoint, bound: Endpoint) -> dict[str, str] | None:

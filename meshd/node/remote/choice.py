@@ -1,4 +1,4 @@
-"""The saved state of remote access. Without its file, remote access is off."""
+"""Stores the remote access configuration. Remote access is off if the configuration file does not exist."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ from meshd.node.remote.router import RouterId
 from meshd.system.state_folder import naming_the_folder, write_whole
 from meshd.vocabulary import Endpoint, NodeId
 
+# This file in the state folder holds the remote access configuration.
 FILE: Final = "remote"
-# `meshd remote off` writes a file of its own, because older versions take any `FILE` to mean that access is on.
+# This file lists the members that `meshd remote off` disconnected. It is separate because older versions treat the mere
+# existence of `FILE` as "on".
 EXCLUDED_FILE: Final = "remote-off"
 
 
@@ -61,7 +63,10 @@ def save(state: Path, choice: RemoteChoice | None) -> None:
 
 
 def load_excluded(state: Path) -> set[NodeId] | None:
-    """Return the members that `meshd remote off` disconnected; None if it never ran, or access is on. Raises StateError."""
+    """Return the ids of the members that `meshd remote off` disconnected. Raises StateError.
+
+    The result is None if that command was never run, or if remote access is on.
+    """
     path = state / EXCLUDED_FILE
     try:
         return None if (state / FILE).exists() else msgspec.json.decode(path.read_bytes(), type=set[NodeId])
@@ -72,13 +77,13 @@ def load_excluded(state: Path) -> set[NodeId] | None:
 
 
 def save_excluded(state: Path, members: list[NodeId]) -> None:
-    """Save that `meshd remote off` has run, and whom it disconnected. Raises StateError."""
+    """Record that `meshd remote off` has run, with the ids of the members that it disconnected. Raises StateError."""
     with naming_the_folder(state):
         write_whole(state / EXCLUDED_FILE, msgspec.json.encode(members))
 
 
 def _encode(choice: RemoteChoice) -> dict[str, str]:
-    """Return a flat object of strings, which is the only form that an older version reads after a downgrade."""
+    """Encode the configuration as a flat dict of strings, the only format that older versions can read after a downgrade."""
     values = {field.name: getattr(choice, field.name) for field in fields(choice) if field.name != "router"}
     if choice.router:
         values |= {f"router_{name}": value for name, value in asdict(choice.router).items()}

@@ -29,10 +29,14 @@ REFUSAL: Final = "remote access is off at that node; `meshd remote on` there let
 
 
 class RemoteGate:
-    """While closed, refuses connections from the internet, and does not dial back the members that it has disconnected.
+    """Blocks peer connections from the internet while remote access is off, that is, while the gate is closed.
 
-    These peers do not depend on this node's open port, and are exempt: one with remote access of its own, one at a ``seeds``
-    address, and one that is not behind NAT while this node has a public address too, as on a campus network.
+    The node also does not redial the members that it has disconnected. These peers are exempt, because they do not
+    depend on this node's forwarded port:
+
+    - A peer that has remote access enabled itself.
+    - A peer at one of the ``seeds`` addresses.
+    - A peer that is not behind NAT, if this node also has a public address, as on a campus network.
     """
 
     def __init__(
@@ -47,7 +51,8 @@ class RemoteGate:
         # No datagrams are sent to these hosts, because NAT would still deliver them to disconnected members.
         self._muted_hosts: set[str] = set()
         self._has_logged_refusal = False
-        self._excluded: set[NodeId] | None = set()  # This is None while connections are not filtered.
+        # This holds the ids of the disconnected members, or None while connections are not filtered.
+        self._excluded: set[NodeId] | None = set()
         try:
             self._excluded = choice.load_excluded(state)
         except StateError as error:
@@ -79,7 +84,10 @@ class RemoteGate:
         self._muted_hosts.clear()
 
     def other_ways_in(self) -> list[str]:
-        """Return the names of the members that accept connections from the internet themselves, or are connected over it."""
+        """Return the names of the peers through which the cluster is still exposed to the internet.
+
+        These peers either accept connections from the internet or are connected to this node over the internet.
+        """
         directory = self._roster.directory
         ways = self._links.ways
 
@@ -95,7 +103,7 @@ class RemoteGate:
         return sorted(directory.label(peer.node_id) for peer in directory.peers if peer.is_here and is_exposed(peer))
 
     def check_hello(self, node: NodeId, source: Endpoint, advertised: Sequence[Endpoint]) -> None:
-        """Raise WrongPeer if a new connection is refused. The ``source`` of an inbound one has port 0."""
+        """Raise WrongPeer if a new peer connection must be refused. For an inbound connection, ``source`` has port 0."""
         if not self._refuses(node, source.host, is_inbound=not source.port, advertised=advertised):
             self._muted_hosts.discard(source.host)
             return
@@ -106,7 +114,7 @@ class RemoteGate:
         raise WrongPeer(REFUSAL)
 
     def accepts_datagram(self, sender: NodeId, source: Endpoint) -> bool:
-        """Return whether to read a member's datagram. One from a peer that this node has dialled counts as a reply."""
+        """Return whether to accept a member's datagram. If this node dialled that member, the datagram is treated as a reply."""
         if self._excluded is None:
             return True
         way = self._links.last_way(sender)
@@ -117,17 +125,20 @@ class RemoteGate:
         return target.host not in self._muted_hosts
 
     async def divert(self, take: Callable[[trio.SocketStream], Awaitable[bool]], stream: trio.SocketStream) -> bool:
-        """Offer a new connection to ``take``, which serves invites, unless it is from the internet and the gate is closed."""
+        """Offer a new connection to the invite server ``take``, and return whether the server accepted it.
+
+        Connections from the internet are not offered while remote access is off.
+        """
         if not is_routable(endpoint_of(stream.socket.getpeername()).host):
             return await take(stream)
         is_taken = self._excluded is None and await take(stream)
         if is_taken:
             self._remote_invites.add(stream)
-            self._end_remote_invites()  # The gate may have closed during `take`.
+            self._end_remote_invites()  # Remote access may have been turned off while `take` ran.
         return is_taken
 
     def _end_remote_invites(self) -> None:
-        """Shut down the invite connections from the internet if the gate is closed. Their server then closes them."""
+        """If remote access is off, shut down the invite connections from the internet. The invite server then closes them."""
         if self._excluded is None:
             return
         for stream in self._remote_invites:
@@ -147,7 +158,7 @@ class RemoteGate:
         return not are_both_public and (is_inbound or node in self._excluded)
 
     def _close_refused_links(self) -> set[NodeId]:
-        """Close the connections that would be refused now, with their circuits, and return their peers."""
+        """Close the peer links that would now be refused, and any connections relayed over them. Return the peers' ids."""
         if self._excluded is None:
             return set()
 

@@ -14,6 +14,7 @@ from meshd.links.handshake import SameNodeId
 from meshd.status.documents import Finding
 from meshd.vocabulary import Endpoint
 
+# While no peer responds, the home network's public address is dialled at this interval.
 CHECK_S: Final = 5.0
 _DNS_TIMEOUT_S: Final = 5.0
 _JOIN: Final = "meshd join ADDRESS"
@@ -23,7 +24,7 @@ _NEW_ADDRESS_HINT: Final = (
 
 
 class _Unresolved(LinkLost):
-    """A DNS name has no address."""
+    """Raised when a DNS name does not resolve."""
 
 
 class HomeCheck:
@@ -55,7 +56,7 @@ class HomeCheck:
         return Finding("home_unreachable", "error", f"the room cannot be reached: {cause}", remedy, command)
 
     async def run(self) -> None:
-        """Keep the finding current until cancelled."""
+        """Check periodically whether the home network is reachable, and update `finding`, until cancelled."""
         while True:
             await trio.sleep(CHECK_S)
             home = self._lost_home()
@@ -98,7 +99,10 @@ def _is_refusal(error: MeshdError) -> bool:
 
 
 def _explain(home: Endpoint, error: MeshdError | None, *, has_network: bool) -> tuple[str, str, str]:
-    """Return the cause, the remedy and the command. ``error`` is None until a dial has failed."""
+    """Return the likely reason why the home network is unreachable, a suggested fix, and the command to run.
+
+    ``error`` is None until a connection attempt has failed.
+    """
     if error is not None and _is_refusal(error):
         return error.message, "that must be changed at home. This device then rejoins by itself", "meshd status"
     if isinstance(error, WrongPeer):

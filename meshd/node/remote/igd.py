@@ -26,12 +26,14 @@ from async_upnp_client.utils import get_local_ip
 from meshd.node.remote.router import RouterError, Rule
 from meshd.vocabulary import Endpoint
 
-# A device of version 2 must answer a search for version 1, but not all do.
+# The search covers both gateway versions. A version 2 device should also respond to a search for version 1, but some do
+# not.
 _DEVICE_TYPES: Final = tuple(f"urn:schemas-upnp-org:device:InternetGatewayDevice:{version}" for version in (1, 2))
 _SERVICE_TYPES: Final = tuple(f"urn:schemas-upnp-org:service:WAN{kind}Connection:" for kind in ("IP", "PPP"))
-_SEARCH_S: Final = 1  # A device may delay its response by this long.
+_SEARCH_S: Final = 1  # A UPnP device may delay its response to a discovery search by this long.
 _REQUEST_TIMEOUT_S: Final = 4.0
 _DESCRIPTION_TIMEOUT_S: Final = 10.0
+# At most this many UPnP devices are examined on each network.
 _MAX_DEVICES: Final = 16
 _MAX_RESPONSE_BYTES: Final = 256 << 10
 
@@ -80,7 +82,7 @@ class Igd:
 
 
 def discover(local_hosts: Sequence[str]) -> list[Igd]:
-    """Return the routers on the networks of these IPv4 addresses, in their order. Other UPnP devices are left out."""
+    """Discover the UPnP routers on the networks of the IPv4 addresses ``local_hosts``, ordered like those addresses."""
 
     async def on_all_networks() -> list[Igd]:
         searches = await asyncio.gather(*map(_search, local_hosts))
@@ -129,9 +131,9 @@ async def _describe(url: str, local_host: str) -> list[Igd]:
 
 
 class _Requester(UpnpRequester):
-    """An HTTP client that caps responses and follows no redirect.
+    """An HTTP client that limits the response size and does not follow redirects.
 
-    It sends from ``local_host``, because routers accept a mapping only from the address that it leads to.
+    It sends from ``local_host``, because routers accept a port mapping only from the host that the mapping points to.
     """
 
     def __init__(self, local_host: str) -> None:
@@ -184,7 +186,10 @@ def _rule_key(port: int, protocol: str) -> dict[str, Any]:
 
 
 def _or_empty(response: HttpResponse) -> HttpResponse:
-    """Return an empty description for a missing one, so that a broken unrelated service does not hide the router."""
+    """Replace a failed response for a UPnP service description with an empty, successful one.
+
+    Otherwise one broken, unrelated service would make the whole router unusable.
+    """
     return response if response.status_code == HTTPStatus.OK else HttpResponse(HTTPStatus.OK, {}, "")
 
 
@@ -195,7 +200,7 @@ def _router_errors() -> Iterator[None]:
     except UpnpActionError as error:
         message = f"error {error.error_code} {error.error_desc or ''}"
         raise RouterError(_printable(message), error.error_code) from error
-    except Exception as error:  # On malformed XML, the library also lets built-in exceptions through.
+    except Exception as error:  # For malformed XML, async-upnp-client also raises built-in exceptions.
         raise RouterError(_printable(error) or type(error).__name__) from error
 
 

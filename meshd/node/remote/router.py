@@ -21,6 +21,7 @@ CONFLICT_WITH_STATIC_RULE: Final = 729
 _OVERLAY_PREFIXES: Final = ("25.", "26.", "198.18.", "198.19.")
 _ARP_TABLE: Final = Path("/proc/net/arp")
 _UNRESOLVED_MAC: Final = "00:00:00:00:00:00"
+# This bit in the first byte of a MAC address marks it as locally administered.
 _LOCALLY_ADMINISTERED: Final = 0x02
 
 
@@ -43,9 +44,10 @@ class Rule:
 
 
 class Router(Protocol):
-    """A router that answers by UPnP. Every method blocks, and raises RouterError.
+    """The interface to a UPnP router. Every method blocks, and may raise RouterError.
 
-    ``host`` is its LAN address, ``local_host`` this device's address on that LAN, and ``udn`` its unique device name.
+    ``host`` is the router's LAN address, and ``udn`` is its unique device name. ``local_host`` is this device's address
+    on that LAN.
     """
 
     host: str
@@ -96,9 +98,10 @@ def is_routable(host: str) -> bool:
 
 
 def mac_of(host: str) -> str:
-    """Return a neighbour's MAC address from Linux's ARP table; "" on other systems, or if it is not listed.
+    """Return the MAC address of ``host`` from Linux's ARP table, or an empty string if it is unknown.
 
-    A locally administered address counts as unknown, because it may be chosen at random at each boot.
+    It is always unknown on other systems. A locally administered address also counts as unknown, because it may be
+    chosen at random at each boot.
     """
     try:
         rows = [line.split() for line in _ARP_TABLE.read_text(encoding="ascii", errors="replace").splitlines()]

@@ -24,14 +24,16 @@ from meshd.signals import Signal
 from meshd.status.documents import RemoteStatus
 from meshd.vocabulary import Endpoint, NodeId
 
-# This interval bounds the outage after a router restart or a new DHCP lease.
+# The port forward is checked at this interval, which bounds the outage after a router restart or a new DHCP lease.
 CHECK_S: Final = 5.0
-# Checks are less frequent away from the home network, because each one is a multicast search.
+# This longer check interval applies away from the home network, because each check there is a multicast search.
 _PAUSED_CHECK_S: Final = 15.0
 _ROUTER_TIMEOUT_S: Final = 30.0
+# This is the timeout for deleting the router's port mapping.
 _REMOVE_TIMEOUT_S: Final = 5.0
 _DNS_TIMEOUT_S: Final = 3.0
-# Each update of `last_reached` is saved and gossiped, so updates are at least this far apart.
+# The time of the last inbound connection (`last_reached`) is updated at most this often, because each update is saved
+# and gossiped.
 _REACHED_STEP_S: Final = 60
 
 
@@ -218,7 +220,7 @@ class RemoteService:
         raise NotForwarded(f"the router has not answered within {_ROUTER_TIMEOUT_S:g} s", remedy)
 
     def _manual_forward(self, wanted: RemoteChoice, address: Endpoint) -> PortForward:
-        """Return a manual forward, with a warning if this device no longer has the address that it leads to."""
+        """Return a manually configured port forward, with a warning if this device's LAN address has changed since then."""
         target = self._target()
         if target.is_any:  # The device has no network now.
             return PortForward(wanted)
@@ -257,7 +259,7 @@ class RemoteService:
         return next((each for each in self._addresses() if is_routable(each.host)), None)
 
     def _target(self) -> Endpoint:
-        """Return the address to which the router should forward: the one in use, if this device still has it."""
+        """Return the LAN address to which the router should forward. The current target is preferred if it is still valid."""
         in_use = self._choice.local_host if self._choice else ""
         return min(self._addresses(), key=lambda each: (each.host != in_use, is_overlay(each.host)), default=self._mesh)
 

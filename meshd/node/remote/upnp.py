@@ -39,10 +39,12 @@ from meshd.node.remote.router import (
 )
 from meshd.vocabulary import Endpoint
 
-# A short lease frees the port soon after this device has died, left or changed its address.
+# Port mappings are leased for this long. A short lease frees the port soon after this device fails, leaves or changes
+# its address.
 LEASE_S: Final = 120
 # The long lease is for routers that reject short leases or refuse to renew a lease before it expires.
 LONG_LEASE_S: Final = 3600
+# This many consecutive external ports, starting at the mesh port, are tried for a new mapping.
 _PORTS_TRIED: Final = 8
 _PROTOCOLS: Final = ("TCP", "UDP")
 
@@ -66,7 +68,7 @@ class _ExternalPortTaken(RouterError):
 
 def discover(local_hosts: Sequence[str]) -> Sequence[Router]:
     """Return the routers on the networks of these addresses. Raises ImportError."""
-    from meshd.node.remote import igd  # noqa: PLC0415 - its libraries take 15 MB, and remote access is off by default
+    from meshd.node.remote import igd  # noqa: PLC0415 - Its libraries take 15 MB, and remote access is off by default.
 
     return igd.discover(local_hosts)
 
@@ -83,7 +85,8 @@ class PortMapping:
         self._mesh = mesh
         self._description = description
         self._clock = clock
-        self._turn = threading.Lock()  # A thread from an abandoned call may still be running.
+        # This lock serialises router calls, because a thread from an abandoned call may still be running.
+        self._turn = threading.Lock()
         self._router: Router | None = None
         self._router_id = saved.router if saved else None
         self._lease_s = LEASE_S
@@ -102,9 +105,10 @@ class PortMapping:
         return max(self._expiries.values(), default=0.0) > self._clock()
 
     def keep(self, local_hosts: Sequence[str], choice: RemoteChoice, *, any_router: bool = False) -> PortForward:
-        """Make, repair or renew the mapping. Raises NotForwarded.
+        """Create, repair or renew the port mapping. Raises NotForwarded.
 
-        ``local_hosts`` are this device's IPv4 addresses, best first. ``any_router`` accepts a new router.
+        ``local_hosts`` are this device's IPv4 addresses, best first. With ``any_router``, a router other than the saved
+        one may be used.
         """
         with self._turn:
             target = self._best_target(local_hosts)
@@ -122,7 +126,10 @@ class PortMapping:
                 raise advice.refused(error, target) from None
 
     def remove(self, local_hosts: Sequence[str]) -> None:
-        """Delete this node's rules. `may_be_open` stays true until the router has confirmed that, or they have expired."""
+        """Delete this node's port mappings.
+
+        `may_be_open` stays true until the router has confirmed the deletion or the leases have expired.
+        """
         with self._turn:
             try:
                 router, _ = self._find(local_hosts, RemoteChoice(router=self._router_id))
@@ -136,7 +143,10 @@ class PortMapping:
     def _find(
         self, local_hosts: Sequence[str], choice: RemoteChoice, *, any_router: bool = False
     ) -> tuple[Router, RouterId]:
-        """Return the router to use. After any change it is identified again, since another may answer at the same URL."""
+        """Return the router to use, and its identifiers.
+
+        Discovery is repeated after any network change, because a different router may respond at the same URL.
+        """
         router = self._router
         known = self._router_id
         if router and known and known == choice.router and (router.local_host in local_hosts or not local_hosts):
@@ -168,7 +178,8 @@ class PortMapping:
             try:
                 wan_host = router.wan_host()
             except RouterError as error:
-                if error.code != ACTION_FAILED:  # Some routers answer with that code while they are offline.
+                # Some routers return ACTION_FAILED while they have no internet connection.
+                if error.code != ACTION_FAILED:
                     failure = error
                     continue
                 wan_host = ""
@@ -186,7 +197,11 @@ class PortMapping:
     # --- ports --------------------------------------------------------------------------------------------------------
 
     def _claim_port(self, router: Router, *, has_name: bool) -> int:
-        """Choose the external port: one that already has a rule of this node, else the first free one from the mesh port on."""
+        """Choose the external port to forward.
+
+        A port that this node has already mapped is reused. Otherwise the first free port is taken, counting up from the
+        mesh port.
+        """
         ports = range(self._mesh.port, min(self._mesh.port + _PORTS_TRIED, 1 << 16))
         for port in ports:
             with suppress(_ExternalPortTaken):
@@ -196,7 +211,8 @@ class PortMapping:
             try:
                 self._map(router, port)
             except _ExternalPortTaken as taken:
-                if has_name and not taken.is_listed:  # The owner has probably forwarded it here by hand.
+                # The user has probably forwarded this port to this device manually.
+                if has_name and not taken.is_listed:
                     raise
                 code = taken.code
             else:
@@ -204,7 +220,7 @@ class PortMapping:
         raise RouterError(f"ports {ports[0]} to {ports[-1]} are not available", code)
 
     def _keep_port(self, router: Router, port: int, choice: RemoteChoice) -> PortForward:
-        """Map ``port``, or a fallback port while that is taken. Then release all others."""
+        """Map ``port`` and release this node's other ports. If ``port`` is taken, map a fallback port instead."""
         try:
             by_owner = self._map(router, port)
         except _ExternalPortTaken as taken:
@@ -219,7 +235,10 @@ class PortMapping:
         return PortForward(choice, by_owner)
 
     def _map(self, router: Router, port: int) -> bool:
-        """Forward ``port`` to this device. Return whether a user's rule does. Raises `_ExternalPortTaken`, RouterError."""
+        """Forward ``port`` to this device, and return whether a rule that the user created already does so.
+
+        Raises `_ExternalPortTaken` or RouterError.
+        """
         rules = {protocol: _look_up(router, port, protocol) for protocol in _PROTOCOLS}
         foreign = [rule for rule in rules.values() if rule and not self._is_ours(rule)]
         for other in foreign:
@@ -235,7 +254,7 @@ class PortMapping:
         return bool(foreign)
 
     def _release_ports(self, router: Router, but: int = 0) -> None:
-        """Delete this node's rules at all ports ``but`` one. A port that fails stays listed for the next attempt."""
+        """Delete this node's port mappings, except for the port ``but``. A failed deletion is retried on the next call."""
         for port in self._expiries.keys() - {but}:
             with suppress(RouterError):
                 for protocol in _PROTOCOLS:
@@ -257,7 +276,7 @@ class PortMapping:
             raise
 
     def _update(self, router: Router, port: int, protocol: str, rule: Rule) -> None:
-        """Point a rule of this node at its present address, or renew it if that is due."""
+        """Update one of this node's port mappings if the device's address has changed, or renew its lease if that is due."""
         if not rule.enabled:
             remedy = "enable it there, or run `meshd remote off`"
             raise NotForwarded(f"the rule {self._description!r} is disabled in the router", remedy)
@@ -278,7 +297,8 @@ class PortMapping:
             except RouterError as error:
                 if error.code != CONFLICT:
                     raise
-                # The rule still works, and is made again once it has expired.
+                # The router refuses an early renewal. The mapping still works, and is recreated with a longer lease
+                # once it expires.
                 self._lease_s = LONG_LEASE_S
                 self._renewed_at[port, protocol] = self._clock()
 
@@ -305,7 +325,7 @@ class PortMapping:
 
 
 def _look_up(router: Router, port: int, protocol: str) -> Rule | None:
-    """Return the rule for a port, or None if the port is free. Raises _Taken, RouterError."""
+    """Return the router's mapping for a port, or None if the port is free. Raises `_ExternalPortTaken` or RouterError."""
     try:
         return router.look_up(port, protocol)
     except RouterError as error:

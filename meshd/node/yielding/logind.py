@@ -91,10 +91,10 @@ async def _inhibited(what: str, why: str, mode: str) -> AsyncIterator[None]:
 async def _connected(address: str = "SYSTEM") -> AsyncIterator[DBusConnection]:
     whose = "system" if address == "SYSTEM" else "session"
     try:
-        # The call is shielded, because jeepney leaks the socket if it is cancelled.
+        # The call is shielded, because the D-Bus library (jeepney) leaks the socket if it is cancelled.
         with trio.fail_after(_DBUS_TIMEOUT_S, shield=True):
             bus = await open_dbus_connection(address, enable_fds=True)
-    except Exception as error:  # noqa: BLE001 - jeepney has an error of another kind for each step
+    except Exception as error:  # noqa: BLE001 - jeepney raises a different exception type at each step.
         raise LocalError(f"there is no {whose} D-Bus ({str(error) or type(error).__name__})") from None
     async with bus:
         try:

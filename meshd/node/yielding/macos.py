@@ -17,7 +17,9 @@ from meshd.node.yielding.power import OnSleep
 
 # These are IOKit's kIOMessage constants for sleep and wake.
 _CAN_SLEEP, _WILL_SLEEP, _HAS_POWERED_ON = 0xE0000270, 0xE0000280, 0xE0000300
+# This is the C function type of IOKit's power notification callback.
 _CALLBACK: Final = ctypes.CFUNCTYPE(None, c_void_p, c_uint32, c_uint32, c_void_p)
+# The notification thread checks at this interval whether it should stop.
 _RUN_LOOP_INTERVAL_S: Final = 1.0
 
 

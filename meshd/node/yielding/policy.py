@@ -14,21 +14,25 @@ from typing import Final
 
 from meshd.vocabulary import MB
 
+# Other programs must need a resource for this long before the node yields to them.
 MIN_PRESSURE_S: Final = 1.4
+# The node resumes once other programs' usage has been low for this long. The wait can double up to the maximum below.
 INITIAL_COOLDOWN_S: Final = 15.0
 MAX_COOLDOWN_S: Final = 240.0
 BACKOFF_WINDOW_S: Final = 120.0  # The cooldown doubles if pressure returns within this time after the node resumes.
 # One sample counts for at most this long, because usage during a pause or sleep is unknown.
 MAX_SAMPLE_SPAN_S: Final = 1.0
 
-# These thresholds are fractions of total CPU time. A busy program gets half even if meshd has equal priority. A web
-# page or video uses less, and is not slowed because the engine runs at a lower priority.
+# The node yields when other programs use the first fraction of total CPU time, and resumes below the second. A busy
+# program gets half of the CPU even if meshd has equal priority. A web page or video uses less, and is not slowed
+# because the engine runs at a lower priority.
 YIELD_CPU_FRACTION: Final = 0.4
 RESUME_CPU_FRACTION: Final = 0.3
 
 # Memory is low when less than this fraction is free. The threshold is capped at `LOW_MEMORY_CAP_BYTES`.
 LOW_MEMORY_FRACTION: Final = 0.1
 LOW_MEMORY_CAP_BYTES: Final = 1024 * MB
+# Memory pressure ends when free memory reaches this multiple of the low-memory threshold.
 RESUME_MEMORY_FACTOR: Final = 1.5
 
 
@@ -54,7 +58,10 @@ class DeviceUsage:
 
 
 class _Pressure:
-    """Tracks whether the owner's programs need one resource (``on``), with hysteresis in level and in time."""
+    """Tracks whether other programs need one resource, such as the CPU.
+
+    The flag ``on`` changes only after a delay, and has different thresholds for turning on and off.
+    """
 
     def __init__(self) -> None:
         self.on = False

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Final, Protocol
 
+# This text is given to the operating system as the reason for preventing sleep.
 WHY_AWAKE: Final = "computing an answer"
 
 OnSleep = Callable[[bool], Awaitable[None]]
@@ -13,9 +14,9 @@ OnSleep = Callable[[bool], Awaitable[None]]
 
 
 class PowerManager(Protocol):
-    """The interface that reports a device's sleep, and keeps it awake.
+    """The interface for detecting system sleep and for keeping the device awake.
 
-    Both methods raise LocalError where the system does not offer them.
+    Both methods raise LocalError if the operating system does not support them.
     """
 
     async def watch(self, on_sleep: OnSleep) -> None:

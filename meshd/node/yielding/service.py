@@ -21,11 +21,14 @@ from meshd.node.yielding.power import PowerManager
 from meshd.node.yielding.usage import UsageMeter, process_table
 from meshd.signals import Signal
 
+# Other programs' resource usage and this node's activity are sampled at this interval.
 SAMPLE_S: Final = 0.5
-HAND_OVER_S: Final = 4.0  # Requests get this long to move to other nodes, because logind delays sleep for only 5 s.
+# Before the device sleeps, requests get this long to move to other nodes. logind delays sleep for only 5 s.
+HAND_OVER_S: Final = 4.0
 # If the node is still running this long after a sleep notification, it has missed the wake notification.
 MISSED_WAKE_TIMEOUT_S: Final = 60.0
 LINGER_S: Final = 30.0  # The device stays awake this long after a request, to cover the gaps in a conversation.
+# After a power management call fails, it is retried after this long.
 RETRY_S: Final = 60.0
 
 _log = logging.getLogger(__name__)
@@ -34,11 +37,11 @@ _log = logging.getLogger(__name__)
 def power_manager() -> PowerManager:
     """Return this system's `PowerManager`. The modules are imported here, since each loads only on its own system."""
     if sys.platform == "win32":
-        from meshd.node.yielding.windows import WindowsPower as Manager  # noqa: PLC0415 - see above
+        from meshd.node.yielding.windows import WindowsPower as Manager  # noqa: PLC0415 - The module is platform-specific.
     elif sys.platform == "darwin":
-        from meshd.node.yielding.macos import MacPower as Manager  # noqa: PLC0415 - see above
+        from meshd.node.yielding.macos import MacPower as Manager  # noqa: PLC0415 - The module is platform-specific.
     else:
-        from meshd.node.yielding.logind import Logind as Manager  # noqa: PLC0415 - see above
+        from meshd.node.yielding.logind import Logind as Manager  # noqa: PLC0415 - The module is platform-specific.
     return Manager()
 
 

@@ -21,10 +21,10 @@ from meshd.system import device
 if sys.platform not in ("linux", "android"):
     import psutil
 
+# This matches the path of the meshd executable.
 _PROGRAM: Final = re.compile(r"(?:^|[/\\])meshd(?:\.exe)?$")
-_COMMAND_LINE_CHECKS: Final = (
-    2  # A new process is checked twice, because it has its parent's command line between fork and exec.
-)
+# A new process is checked twice, because it has its parent's command line between fork and exec.
+_COMMAND_LINE_CHECKS: Final = 2
 
 
 def is_meshd(words: Sequence[str]) -> bool:
@@ -76,7 +76,10 @@ class UsageMeter:
         self.trouble = ""  # This is the error message if CPU usage cannot be read.
 
     def sample(self, now: float) -> DeviceUsage:
-        """Measure the device's use since the last sample. Runs in a thread. Raises OSError if the memory cannot be read."""
+        """Measure CPU usage since the last sample, and current memory usage.
+
+        This runs in a thread. It raises OSError if the memory usage cannot be read.
+        """
         try:
             share, self.trouble = self._others_share(now), ""
         except OSError as error:  # Android denies access to the CPU counters.
@@ -130,7 +133,7 @@ if sys.platform in ("linux", "android"):
             return {int(cpu): sum(map(int, ticks)) * self._tick_s for cpu, *ticks in rows}
 
         def pids(self) -> Iterable[int]:
-            return [int(name) for name in os.listdir("/proc") if name.isdigit()]  # noqa: PTH208 - ten times as fast
+            return [int(name) for name in os.listdir("/proc") if name.isdigit()]  # noqa: PTH208 - pathlib is 10x slower.
 
         def words(self, pid: int) -> Sequence[str]:
             return os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes()).split("\0")
@@ -143,7 +146,7 @@ if sys.platform in ("linux", "android"):
             return (resident - shared) * self._page_bytes
 
     def process_table() -> ProcessTable:
-        """Return this system's counters."""
+        """Return a reader of CPU and memory counters that uses /proc."""
         return _ProcTable()
 
 else:
@@ -182,5 +185,5 @@ else:
                 return int(min(found.rss, getattr(found, "private", found.rss)))
 
     def process_table() -> ProcessTable:
-        """Return this system's counters."""
+        """Return a reader of CPU and memory counters that uses psutil."""
         return _PsutilTable()

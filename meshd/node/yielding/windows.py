@@ -14,7 +14,7 @@ import trio
 from meshd.errors import LocalError
 from meshd.node.yielding.power import OnSleep
 
-assert sys.platform == "win32"  # noqa: S101  # mypy skips the rest elsewhere
+assert sys.platform == "win32"  # noqa: S101  # This makes mypy skip the module on other platforms.
 
 _DEVICE_NOTIFY_CALLBACK: Final = 2
 _PBT_APMSUSPEND, _PBT_APMRESUMEAUTOMATIC = 0x4, 0x12

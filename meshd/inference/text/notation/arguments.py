@@ -1,4 +1,4 @@
-"""Infers the argument syntax from a rendered tool call. Pure."""
+"""Infers the argument syntax from a rendered tool call. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from typing import Any, Final
 from meshd.inference.text.notation.markup import TAG, between, fixed_start, pattern_of, split_end, split_start
 from meshd.inference.text.tool_formats import KEY_PATTERN, KEY_SLOT, NAME_SLOT, ToolFormat
 
+# The sample tool calls use these made-up argument names, which are easy to find in a template's output.
 KEYS: Final = ("heronbeak", "heronwing")
+# These distinctive numbers are the values of a sample call's first and last argument.
 FIRST: Final = "73101"
 LAST: Final = "73102"
 NUMBERS: Final = {KEYS[0]: int(FIRST), KEYS[1]: int(LAST)}
@@ -19,18 +21,22 @@ NUMBERS: Final = {KEYS[0]: int(FIRST), KEYS[1]: int(LAST)}
 STRINGS: Final = {KEYS[0]: f"{FIRST}<&\n{FIRST}", KEYS[1]: LAST}
 """String test arguments, which reveal whether a format uses quotes or escapes."""
 
+# Candidate formats are built by filling in this empty tool-call format.
 _BLANK: Final = ToolFormat("", "", "", "")
+# This matches a sample call's arguments together with the parentheses or braces around them.
 _BRACKETS: Final = re.compile(rf"[({{][^({{]*?{KEYS[0]}.*?{LAST}['\"]?\s*[)}}]", re.DOTALL)
 _PLAIN_KEY: Final = r"(?P<key>[\w.$-]{1,128}+)"
+# This matches the start of an XML attribute, up to its opening quote, at the end of a text.
 _ATTRIBUTE: Final = re.compile(r' \w+="\Z')
 
 
 @dataclass(frozen=True, slots=True)
 class ArgumentSyntaxCandidate:
-    """A candidate argument syntax, as a ``form`` in which only the argument fields are set.
+    """One possible syntax for the arguments of a rendered tool call.
 
-    The arguments are located at ``span`` and begin with the pattern ``start``. If the whole call is one JSON object,
-    ``enclosing`` holds that object.
+    ``form`` is a tool-call format in which only the argument fields are set. ``span`` locates the arguments in the
+    rendered call, and the regex ``start`` matches their beginning. If the whole call is one JSON object, ``enclosing``
+    holds that object.
     """
 
     form: ToolFormat
@@ -40,7 +46,10 @@ class ArgumentSyntaxCandidate:
 
 
 def argument_candidates(call: str, with_strings: str) -> Iterator[ArgumentSyntaxCandidate]:
-    """Yield the candidate syntaxes that could render `NUMBERS` as ``call`` and `STRINGS` as ``with_strings``."""
+    """Yield the argument syntaxes that are consistent with two rendered sample calls.
+
+    ``call`` was rendered with the arguments `NUMBERS`, and ``with_strings`` with the arguments `STRINGS`.
+    """
     yield from _in_object(call)
     before = between(with_strings, KEYS[0], FIRST)
     after = between(with_strings.partition(FIRST)[2], FIRST, KEYS[1])
@@ -107,7 +116,10 @@ def _one_by_one(call: str, form: ToolFormat, before_string: str) -> Iterator[Arg
 
 
 def _before_value(of_number: str, of_string: str) -> str:
-    """Return a pattern for the markup between a key and its value, which may tell the value's type."""
+    """Return a regex for the markup between an argument's key and its value.
+
+    That markup may name the value's type, which is detected by comparing the markup of a number with that of a string.
+    """
     words = zip(re.finditer(r"\w+", of_number), re.findall(r"\w+", of_string), strict=False)
     for word, string in words:
         if word[0] != string:

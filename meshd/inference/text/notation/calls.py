@@ -1,4 +1,4 @@
-"""Infers a tool-call format from the markup around rendered calls. Pure.
+"""Infers a tool-call format from the markup around rendered calls. This module does no I/O.
 
 Markup that precedes both the first and the second call opens a single call. The remaining markup opens the section that
 contains all calls. Closing markup is classified in the same way.
@@ -16,7 +16,10 @@ from meshd.inference.text.notation.arguments import LAST, ArgumentSyntaxCandidat
 from meshd.inference.text.notation.markup import TAG, fixed_start, pattern_of, split_end, split_start
 from meshd.inference.text.tool_formats import ID_SLOT, JSON_CALL_HEAD, NAME_PATTERN, NAME_SLOT, ToolFormat
 
-_FORCED_ID: Final = "call00001"  # A fixed id is enough, because meshd generates the ids that clients see.
+# A grammar that forces a tool call uses this call id. A constant is enough, because meshd generates the ids that
+# clients see.
+_FORCED_ID: Final = "call00001"
+# This matches an optional JSON code fence and opening list bracket at the end of a text.
 _LIST_START: Final = re.compile(r"\s*(```json)?\s*(\[)?\Z")
 
 
@@ -37,7 +40,11 @@ class RenderedCalls:
 
 @dataclass(frozen=True, slots=True)
 class _Layout:
-    """The markup ``around`` all calls, at the ``start`` and ``end`` of each, and between two."""
+    """The markup that delimits tool calls.
+
+    ``around`` encloses the whole list of calls, ``start`` and ``end`` enclose each call, and ``joint`` separates two
+    calls.
+    """
 
     around: tuple[str, str]
     start: str
@@ -46,7 +53,7 @@ class _Layout:
 
 
 def format_candidates(calls: RenderedCalls) -> Iterator[ToolFormat]:
-    """Yield the formats that may have written these calls, the likeliest first."""
+    """Yield the tool-call formats that are consistent with the rendered sample calls, the most likely one first."""
     for guess in argument_candidates(calls.one, calls.with_strings):
         if guess.enclosing is not None:
             yield _of_objects(guess.form, guess.enclosing, _layout(calls, *guess.span))
@@ -72,7 +79,10 @@ def _layout(calls: RenderedCalls, begin: int, end: int) -> _Layout:
 
 
 def _section(opening: str, closing: str) -> tuple[str, str]:
-    """Return the opener and closer without list brackets or a code fence, which the parser accepts in every format."""
+    """Strip list brackets and code fences from the markup that opens and closes a list of tool calls.
+
+    The parser accepts those in every format, so they need not be part of the delimiters.
+    """
     opener = opening.strip()
     closer = closing.strip()
     listed = _LIST_START.search(opener, 1)
@@ -83,7 +93,7 @@ def _section(opening: str, closing: str) -> tuple[str, str]:
 
 
 def _forced(form: ToolFormat, layout: _Layout, head: str, tail: str = "") -> ToolFormat:
-    """Return ``form`` with the text that a grammar forces around the arguments."""
+    """Return ``form`` with the text that must surround the arguments when a grammar forces a tool call."""
     head = (layout.start + head).replace(ID_SLOT, _FORCED_ID)
     around = (layout.around[0].lstrip("\n"), layout.around[1])
     return replace(
@@ -107,7 +117,10 @@ def _of_objects(form: ToolFormat, call: dict[str, Any], layout: _Layout) -> Tool
 
 
 def _object_start(fields: dict[str, Any], last: str) -> str:
-    """Write a JSON object up to the value of ``last``. The name comes before it, so that the arguments can be streamed."""
+    """Serialise a JSON tool call up to the point where the value of the key ``last`` begins.
+
+    The tool name is placed before that key, so that the arguments can be streamed.
+    """
     before = list(fields)[: list(fields).index(last)]
     kept = {key: value for key, value in fields.items() if key in before or value == NAME_SLOT}
     text = json.dumps({**kept, last: 0}, ensure_ascii=False).removesuffix("0}")
@@ -117,7 +130,7 @@ def _object_start(fields: dict[str, Any], last: str) -> str:
 
 
 def _with_headers(calls: RenderedCalls, guess: ArgumentSyntaxCandidate, name_at: int) -> Iterator[ToolFormat]:
-    """Yield the formats whose calls have a header with the name, and then the arguments."""
+    """Yield the candidate formats in which a call consists of a header with the tool name, followed by the arguments."""
     layout = _layout(calls, name_at, guess.span[1])
     after_name = calls.one[name_at + 1 : guess.span[0]]
     form = _forced(guess.form, layout, NAME_SLOT + after_name)
@@ -148,7 +161,7 @@ def _with_opener(form: ToolFormat, layout: _Layout, separator: str) -> tuple[Too
     if not opener:
         first_tag = TAG.match(fixed_start(start))
         last_tags = TAG.findall(end)
-        # The prompt already contains the first call's opener.
+        # The generation prompt already contains the markup that opens the first tool call.
         if not start or (separator and not start.startswith(("<", "["))):
             return replace(form, opener=separator, closer=closer, end=end, leading=fixed_start(start)), start
         opener = first_tag[0] if first_tag else fixed_start(start)

@@ -1,4 +1,4 @@
-"""Infers a template's tool-call format by choosing the candidate that parses the most sample calls. Pure.
+"""Infers a template's tool-call format by choosing the candidate that parses the most sample calls. This module does no I/O.
 
 A matching built-in format is tried first, because it also covers output that the models generate but their template
 never renders.
@@ -32,10 +32,13 @@ from meshd.inference.text.tool_arguments import loads
 from meshd.inference.text.tool_formats import DESCRIBED, HARMONY, ID_SLOT, NAME_SLOT, ToolFormat, format_of
 from meshd.inference.text.tool_parser import MessageParser
 
+# These sample arguments test how a template renders special characters and nested values.
 _NESTED_ARGUMENTS: Final = {KEYS[0]: '\n é "a"\n', KEYS[1]: {"a": [1, {"b": True}]}}
 _LABEL: Final = re.compile(r"^(.{4,40}:)\s*\Z", re.MULTILINE)  # This matches labels such as "Observation:".
+# This id tests whether a template accepts tool-call ids of more than nine characters.
 _LONG_ID: Final = "call_of_more_than_nine_letters"
-# These limits are needed because templates are untrusted and the daemon searches every response for their delimiters.
+# These limits bound the size of an inferred tool-call format, because templates are untrusted and the daemon searches
+# every response for the format's delimiters.
 _MAX_DELIMITER_CHARS: Final = 120
 _MAX_CALL_CHARS: Final = 1000
 _MAX_IGNORED_TAGS: Final = 12
@@ -56,7 +59,7 @@ class Notation:
 
     @property
     def markup(self) -> str:
-        """A text that holds every control token which the parser must see."""
+        """A string that contains every control token that the reasoning and tool-call parser needs to see."""
         form = self.tools or DESCRIBED
         return " ".join((self.inner, form.opener, form.result, *form.noise))
 
@@ -72,7 +75,10 @@ def learn_notation(render: Renderer, source: str) -> Notation:
 
 
 class _Learner:
-    """Learns the format of one template's calls. ``whole`` is a conversation with a tool, a call and its result."""
+    """Infers the tool-call format of one chat template.
+
+    ``whole`` is a rendered sample conversation with a tool definition, a call and the call's result.
+    """
 
     def __init__(self, trials: Trials, think: tuple[str, str] | None, whole: str) -> None:
         self._trials = trials
@@ -154,7 +160,7 @@ class _Learner:
         return replace(form, ids="any" if takes_any_id else "short", result=result)
 
     def _with_noise(self, form: ToolFormat, inner: str, separator: str) -> ToolFormat:
-        """Return ``form`` with the markup around the assistant's text."""
+        """Return ``form`` updated with the markup around the assistant's text, which the parser must strip."""
         is_addressed = form.leading is not None
         starts = [start for start in self._text_starts if start and (is_addressed or TAG.search(start))]
         ends = [tag for tag in self._frame.end_tags if starts or tag in inner]

@@ -1,4 +1,4 @@
-"""Finds the tags around a model's reasoning. Pure."""
+"""Finds the tags around a model's reasoning. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from meshd.inference.text.notation.markup import TAG, between, split_end, split_
 from meshd.inference.text.notation.trials import NAMES, TEXT, THOUGHT, Trials
 from meshd.inference.text.tool_formats import THINK_TAGS
 
+# An inferred reasoning tag is rejected if it is longer than this.
 _MAX_CHARS: Final = 60
 _REASONING_TAG: Final = re.compile(r"<[\w|:]{0,16}(?:think|thought|reason)[\w|:]{0,16}>")
 
@@ -35,7 +36,10 @@ def _closing(tag: str) -> str:
 
 
 def _around(turn: str, plain: str, word: str, prompt: str) -> tuple[str, str] | None:
-    """Find the reasoning tags by comparing a ``turn`` with reasoning before ``word`` to a ``plain`` turn without it."""
+    """Find the reasoning tags by comparing two rendered turns that both contain ``word``.
+
+    ``turn`` has reasoning before that word, and ``plain`` has no reasoning.
+    """
     before = turn.partition(THOUGHT)[0].rstrip()
     after = between(turn, THOUGHT, word).strip()
     plain = plain.partition(word)[0]

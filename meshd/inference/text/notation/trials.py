@@ -1,4 +1,4 @@
-"""Renders synthetic assistant turns, and extracts the part that a model would generate. Pure."""
+"""Renders synthetic assistant turns, and extracts the part that a model would generate. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from typing import Any, Final, Protocol
 from meshd.inference.text.notation.markup import TAG, between, split_end, split_start
 from meshd.inference.text.tool_formats import CALL_ENDS, ChatMessage
 
-# These words occur in no template.
+# Sample conversations use these made-up words as markers. No template contains them, so they are easy to find in the
+# rendered text.
 QUESTION: Final = "heronasks"
 TEXT: Final = "heronsays"
 THOUGHT: Final = "heronmuses"
@@ -19,10 +20,11 @@ RESULT: Final = f"{NAMES[0]}2"
 IDS: Final = ("heronidaa", "heronidbb")
 _NEXT_QUESTION: Final = "heronagain"
 _MAX_CHARS: Final = 4096  # Only this many characters of a turn are examined.
+# This maps the Python types of sample arguments to JSON Schema types.
 _TYPES: Final = {str: "string", int: "integer", dict: "object"}
 
 Values = Mapping[str, Any]
-"""The arguments of one call."""
+"""The arguments of one tool call, by name."""
 
 
 class Renderer(Protocol):
@@ -38,9 +40,10 @@ def schema_of(values: Values) -> dict[str, Any]:
 
 
 class Trials:
-    """Renders synthetic turns with one template.
+    """Renders synthetic assistant turns with one chat template.
 
-    ``prompt`` is the text after a user message when no response follows, and ``answer`` is that text with a response.
+    ``prompt`` and ``answer`` both hold the text that the template renders after a user message. ``prompt`` ends with
+    the generation prompt, and ``answer`` contains a complete assistant response.
     """
 
     def __init__(self, render: Renderer) -> None:
@@ -94,7 +97,7 @@ class TurnFrame:
         self._think = think
         before, _, self.ending = trials.answer.partition(TEXT)
         self.header, rest = split_start(before, trials.prompt)
-        # The generation prompt has the same ending, but with extra text before it.
+        # If the remaining markup is a suffix of the generation prompt, it also belongs to the turn's header.
         if not split_end(rest, trials.prompt)[0].strip():
             self.header = before
         self.text_start = self.after_header(before).lstrip() if TEXT in trials.answer else ""

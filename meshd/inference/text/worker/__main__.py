@@ -15,7 +15,9 @@ from meshd.inference.text.worker.serve import serve
 from meshd.inference.text.worker.tokenizer import IdsOnly, TextModel, open_text
 from meshd.models.gguf.embedder import embedder_in
 
-_MEMORY_BYTES: Final = 768 << 20  # Memory is limited because a template can build a string of any size in one step.
+# The worker may allocate this much memory after loading. A limit is needed because a template can build a string of any
+# size in one step.
+_MEMORY_BYTES: Final = 768 << 20
 
 
 def main(descriptor: str, folder: str, *options: str) -> int:

@@ -11,8 +11,10 @@ from meshd.inference.text import messages
 from meshd.inference.text.worker.serve import RequestHandler, serve
 from meshd.inference.worker.decoding.masks import byte_table, compile_grammar
 
+# The compiler process may allocate this much memory after start-up.
 _MEMORY_BYTES: Final = 256 << 20
-# This is half of an engine's stack, so an overly nested grammar crashes this process and never an engine.
+# This is the compiler thread's stack size. It is half that of an inference engine, so an overly nested grammar crashes
+# this process and never an engine.
 _STACK_BYTES: Final = 4 << 20
 
 

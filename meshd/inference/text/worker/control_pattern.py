@@ -1,4 +1,4 @@
-"""Finds the text of control tokens in a string. Pure."""
+"""Finds the text of control tokens in a string. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable
 from functools import cached_property
 from typing import Final
 
+# A quick pre-check searches for this many leading characters of each control token.
 _BEGINNING_CHARS: Final = 3
 
 
@@ -21,7 +22,7 @@ class ControlPattern:
         self._beginnings = _any_of({token[:_BEGINNING_CHARS] for token in tokens})
 
     def split_by(self, splitter: str, text: str) -> str:
-        """Return ``text`` with ``splitter`` behind the first character of each token."""
+        """Return ``text`` with ``splitter`` inserted after the first character of each control token in it."""
         if not self._beginnings.search(text):
             return text
         return self._whole.sub(lambda found: found[0][:1] + splitter + found[0][1:], text)
@@ -32,5 +33,6 @@ class ControlPattern:
 
 
 def _any_of(texts: Iterable[str]) -> re.Pattern[str]:
-    longest_first = sorted(texts, key=len, reverse=True)  # One text may be a prefix of another.
+    # Longer alternatives come first, because one text may be a prefix of another.
+    longest_first = sorted(texts, key=len, reverse=True)
     return re.compile("|".join(map(re.escape, longest_first)) or r"(?!)")

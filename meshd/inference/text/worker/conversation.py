@@ -1,4 +1,4 @@
-"""Adapts a conversation to what a chat template can render, without losing any text. Pure.
+"""Adapts a conversation to what a chat template can render, without losing any text. This module does no I/O.
 
 Every change is local: a message keeps its place, and is at most merged with an adjacent one. The start of a
 conversation is therefore adapted in the same way in every turn, and the prefix cache stays valid. `template.py` detects
@@ -18,8 +18,10 @@ from meshd.errors import CallerError
 from meshd.inference.text.tool_formats import described_turns
 
 ROLES: Final = ("system", "developer", "user", "assistant", "tool")
+# This message key holds the assistant's reasoning.
 REASONING: Final = "reasoning_content"
 _SYSTEM_ROLES: Final = ("system", "developer")
+# This separates the texts of messages that are merged into one.
 _SEPARATOR: Final = "\n\n"
 # This is inserted where a template requires a user turn and the conversation has none.
 _EMPTY_USER_TURN: Final = {"role": "user", "content": ""}
@@ -118,7 +120,7 @@ def _with_instructions(messages: Messages, can: Abilities, system_joint: str) ->
 
 
 def _paired(messages: Messages, can: Abilities) -> Iterator[Message]:
-    """Yield the messages, with the calls and results that the template would not show turned into text."""
+    """Yield the messages, converting unpaired tool calls and results to plain text if the template cannot render them."""
     called = False
     for message, following in itertools.zip_longest(messages, messages[1:]):
         if message["role"] == "tool":
@@ -148,7 +150,10 @@ def _alternating(messages: Messages, can: Abilities) -> list[Message]:
 
 
 def _text_beside_calls(messages: Messages, can: Abilities) -> Iterator[Message]:
-    """Move the text in a call's turn into its reasoning where that is shown, or else into a turn of its own."""
+    """Move the text that accompanies a tool call, if the template cannot render both in one turn.
+
+    The text is appended to the call's reasoning if the template renders that, and otherwise becomes a separate turn.
+    """
     answered = max(
         (at for at, each in enumerate(messages) if each["role"] == "assistant" and not _calls(each)), default=0
     )
@@ -207,7 +212,7 @@ def _described(description: object, schema: Mapping[str, Any]) -> str:
 
 
 def plain_messages(messages: Messages) -> list[dict[str, Any]]:
-    """Return the messages with a known role and one string each. Raises CallerError naming what is wrong."""
+    """Validate each message's role, and flatten its content to one string. Raises CallerError for an invalid message."""
     if not messages:
         raise CallerError("messages is empty", param="messages")
     return [

@@ -37,10 +37,13 @@ from meshd.models.tokenizer.bpe import load_tokenizer
 from meshd.models.tokenizer.special_tokens import INFILL_ENDS, INFILL_LAYOUTS, control_tokens, end_texts
 from meshd.models.tokenizer.tokenizer_json import TOKENIZER_FILE, tokenizer_json
 
+# A text is rejected if it runs for more than this many characters without a word boundary at which it can be split.
 MAX_UNBROKEN_CHARS: Final = 512 << 10
+# A long text is tokenized in chunks of about this many characters.
 _PIECE_CHARS: Final = 64 << 10
 _SPLIT_CONTEXT_CHARS: Final = 128  # This much context on each side of a split is tokenized to confirm a token boundary.
 _WORD_END: Final = re.compile(r"\w\b")
+# At most this many word boundaries are tried in the search for a chunk's end.
 _MAX_SPLIT_ATTEMPTS: Final = 64
 _SPECIAL_TOKEN_KEYS: Final = (
     "bos_token",
@@ -62,7 +65,7 @@ _BYTE_LEVEL: Final = {256 + at: byte for at, byte in enumerate(_UNPRINTABLE)} | 
 
 
 class Encoder:
-    """Tokenizer and end tokens of the model in ``folder``."""
+    """The tokenizer and end-of-sequence (EOS) tokens of the model in ``folder``."""
 
     def __init__(self, folder: Path) -> None:
         config = self._config = read_config(folder / "tokenizer_config.json")
@@ -101,7 +104,7 @@ class Encoder:
         return ids
 
     def inner_ids(self, text: str) -> list[int]:
-        """Tokenize a part of a prompt: control tokens are recognised, and no begin or end token is added."""
+        """Tokenize a fragment of a prompt, recognising control tokens and adding no BOS or EOS token."""
         return self._ids(text)
 
     def marks(self) -> dict[str, int]:
@@ -128,7 +131,8 @@ class Encoder:
         flags = bytearray(count)
         stripped = bytearray(count)
         spellings = (self._fast.id_to_token(token) or "" for token in range(count))
-        # These tokens go through the decoder, which is always correct but five times slower.
+        # The tokens in this list need the tokenizer's own decoder, which is always correct but five times slower than
+        # the shortcuts below.
         to_decode: Iterable[int] = ()
         if self._of_library:
             pieces = list(map(self._fast.piece, range(count)))
@@ -145,13 +149,17 @@ class Encoder:
             pieces[token], flags[token], spaces = self._decoded(token, self._fast.id_to_token(token) or "")
             stripped[token] = min(spaces, 255)
         for token, added in self._added.items():
-            # Some tokenizers declare <think> and </think> special; keep them, to separate reasoning from the answer.
+            # Some tokenizers declare <think> and </think> as special tokens. They stay visible, so that reasoning can
+            # be separated from content.
             if added.special and added.content not in THINK_TAGS[0]:
                 flags[token] = MARKUP_ONLY if added.content in MARKUP else SILENT
         return pack_tokens(pieces, flags, stripped)
 
     def _decoded(self, token: int, spelled: str) -> tuple[bytes, int, int]:
-        """Return a token's bytes, flag and stripped spaces, found by decoding it after a word and alone."""
+        """Return a token's bytes, its flags, and how many leading spaces it loses at the start of a text.
+
+        These are found by decoding the token twice: once after a word, and once on its own.
+        """
         anchor, anchor_text = self._anchor
         text = self._fast.decode([*anchor, token], skip_special_tokens=False).removeprefix(anchor_text)
         stripped = len(text) - len(self._fast.decode([token], skip_special_tokens=False)) if text[:1] == " " else 0
@@ -172,7 +180,7 @@ class Encoder:
     # --- text to ids --------------------------------------------------------------------------------------------------
 
     def _ids(self, text: str, limit: int | None = None, param: str = "prompt") -> list[int]:
-        """Tokenize a text, recognising its control tokens and adding no begin token."""
+        """Tokenize a text, recognising its control tokens and adding no BOS token."""
         ids: list[int] = []
         for start, end in self._pieces(text, param):
             # Preceding text is included because a tokenizer may treat the start of a text differently.
@@ -270,7 +278,7 @@ class Encoder:
 
 
 def config_end_ids(folder: Path) -> list[int]:
-    """Return the configs' EOS ids."""
+    """Return the EOS token ids listed in the model's config.json and generation_config.json."""
     config = read_config(folder / "config.json")
     return [
         *_ids_of(config.get("eos_token_id")),
@@ -309,13 +317,13 @@ def _load(folder: Path) -> Any:
 
 
 def _of_library(keys: dict[str, Any], splitter: str) -> Any:
-    from meshd.inference.llama_engine.vocabulary import LibraryTokenizer  # noqa: PLC0415  # This is optional.
+    from meshd.inference.llama_engine.vocabulary import LibraryTokenizer  # noqa: PLC0415  # llama.cpp is optional.
 
     return LibraryTokenizer(keys, splitter)
 
 
 def _declare(fast: Any, config: Mapping[str, Any], named: Iterable[str]) -> None:
-    """Add the tokens that only the config declares, as the Hub's own loader does."""
+    """Add the tokens that are declared only in the tokenizer's config, as Hugging Face's own loader does."""
     present = {token.content for token in fast.get_added_tokens_decoder().values()}
     declared = sorted(_mapping(config.get("added_tokens_decoder")).items(), key=lambda item: int(item[0]))
     for _, entry in declared:
@@ -339,7 +347,7 @@ def _named(config: Mapping[str, Any]) -> dict[str, str]:
 
 
 def read_config(path: Path) -> dict[str, Any]:
-    """Read a JSON object from a file; an absent file is an empty one."""
+    """Read a JSON object from a file. Returns an empty dict if the file does not exist."""
     try:
         if path.stat().st_size > _MAX_JSON_BYTES:
             raise ModelRefused(f"{path.name} is above {_MAX_JSON_BYTES >> 20} MB")

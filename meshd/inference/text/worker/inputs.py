@@ -21,11 +21,12 @@ from meshd.inference.text.worker.encoder import MAX_UNBROKEN_CHARS
 from meshd.inference.text.worker.tokenizer import TextModel
 from meshd.models.gguf.embedder import EmbedderSpec
 
+# This matches the placeholders in a reranker's prompt template.
 _SLOT: Final = re.compile(r"\{query\}|\{document\}")
 
 
 class EmbedderText(TextModel):
-    """The tokenizer of the embedder in ``folder``."""
+    """The tokenizer of the embedding or reranking model in ``folder``."""
 
     def __init__(self, folder: Path, spec: EmbedderSpec) -> None:
         super().__init__(folder)
@@ -84,14 +85,17 @@ class EmbedderText(TextModel):
         return self._masked(text) if self._spec.template else text
 
     def _beginning(self, text: str, wanted: int, param: str) -> list[int]:
-        """Tokenize enough of ``text`` for more than ``wanted`` ids, or all of it."""
+        """Tokenize the start of ``text`` if that yields more than ``wanted`` tokens, and otherwise the whole text."""
         _, end = next(self._pieces(text[:MAX_UNBROKEN_CHARS], param), (0, 0))
         ids = self._ids(text[:end], param=param)
         return ids if len(ids) > wanted or end == len(text) else self._ids(text, param=param)
 
 
 def longest_first(first: int, second: int, free_tokens: int) -> tuple[int, int]:
-    """Return the lengths of two texts truncated to ``free_tokens`` in total, the longer one first, as in transformers."""
+    """Return the lengths to which two texts must be truncated to fit in ``free_tokens`` together.
+
+    The longer text is truncated first, as in transformers.
+    """
     if first + second <= free_tokens:
         return first, second
     shorter = min(first, second, free_tokens // 2)

@@ -1,8 +1,8 @@
-"""Runs a template in jinja2's sandbox, with the conventions of the Hub.
+"""Runs a chat template in jinja2's sandbox, following Hugging Face's conventions.
 
-Templates see ``raise_exception``, ``strftime_now``, ``tojson`` and loop controls. Some change lists (Kimi's), so each run gets a
-copy of its variables. The daemon enforces the time limit, because an untrusted template cannot be stopped from inside.
-Errors: CallerError with the template's message.
+Templates can use ``raise_exception``, ``strftime_now``, ``tojson`` and loop controls. Some templates, such as Kimi's,
+modify the lists that they receive, so each run gets a copy of the variables. The daemon enforces the time limit,
+because this process cannot interrupt an untrusted template. A failure raises CallerError with the template's message.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from jinja2.sandbox import SandboxedEnvironment
 
 from meshd.errors import CallerError
 
+# Rendering fails if the template's output is longer than this.
 MAX_CHARS: Final = 16 << 20
 
 
@@ -83,7 +84,7 @@ def _to_json(
     separators: tuple[str, str] | None = None,
     sort_keys: bool = False,
 ) -> str:
-    """The Hub's ``tojson`` filter, with its argument order. jinja2's would escape HTML."""
+    """Implement ``tojson`` with Hugging Face's argument order. jinja2's built-in filter would escape HTML."""
     value = list(value) if isinstance(value, Iterator) else value  # jinja2's ``map`` filter returns an iterator.
     return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
 

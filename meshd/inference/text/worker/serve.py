@@ -22,10 +22,15 @@ from meshd.errors import CallerError, EngineFailed, MeshdError
 from meshd.inference.text import messages
 from meshd.links.codec import unpack_untrusted
 
+# A temporary worker exits after this many seconds without a request.
 IDLE_S: Final = 60.0
+# This is the memory limit while the worker loads.
 _LOADING_BYTES: Final = 4 << 30
+# After a reply larger than this, the worker returns its free heap memory to the operating system.
 _LARGE_BYTES: Final = 1 << 20
-_NICE: Final = 5  # One client's slow request must not take a CPU core away from running generations.
+# Temporary workers lower their CPU priority by this much, so that one client's slow request does not slow down token
+# generation.
+_NICE: Final = 5
 
 RequestHandler = Callable[[messages.TextRequest], messages.TextAnswer]
 

@@ -36,16 +36,24 @@ from meshd.inference.text.worker.conversation import (
 )
 from meshd.inference.text.worker.jinja import Jinja, strftime_now
 
+# Chat templates use these variables to turn reasoning on or off.
 _THINKING_SWITCHES: Final = ("enable_thinking", "thinking")
-_WORD: Final = "lighthouse"  # No template contains this word, so it can serve as a marker.
+# The marker strings in test conversations are built from this word, which no template contains.
+_WORD: Final = "lighthouse"
+# This matches the numbered markers that replace message texts in test conversations.
 _MARK: Final = re.compile(rf"{_WORD}[0-9]+x")
+# This is appended to a final assistant message, to locate the point in the rendered text where generation continues.
 _CONTINUATION_MARKER: Final = f"{_WORD}end"
+# Test conversations use this sample argument schema, tool definition and tool call.
 _SCHEMA: Final = {"type": "object", "properties": {"a": {"type": "string", "description": "a"}}, "required": ["a"]}
 _TOOL: Final = {"type": "function", "function": {"name": _WORD, "description": f"{_WORD}1", "parameters": _SCHEMA}}
 _CALL: Final = {"id": "123456789", "type": "function", "function": {"name": _WORD, "arguments": {"a": "b"}}}
 _XML_TOOLS: Final = "xml_tools"  # Early SmolLM3 templates read the tools only from this variable.
+# This value in `_REASONING_KEYS` means that the template expects reasoning as a part in the message's content list.
 _REASONING_IN_CONTENT: Final = "content"
+# This detects that a template printed a reasoning part as a raw dict instead of rendering it.
 _PRINTED_PART: Final = re.compile(r"""type['"]: ['"]thinking""")
+# Templates read a message's reasoning from one of these keys.
 _REASONING_KEYS: Final = (REASONING, "thinking", "reasoning", "thought", "tool_plan", _REASONING_IN_CONTENT)
 
 _PROBE_MESSAGES: Final[Mapping[str, Message]] = {
@@ -61,7 +69,7 @@ _PROBE_MESSAGES: Final[Mapping[str, Message]] = {
     "-": {"role": "user", "content": ""},
     "_": {"role": "assistant", "content": ""},
 }
-"""The messages of probe conversations, each abbreviated by one character. ``?`` is replaced by a unique marker."""
+"""The messages from which test conversations are built, each under a one-character code. ``?`` is replaced by a unique marker."""
 
 Variables = Mapping[str, Any]
 
@@ -107,7 +115,7 @@ class ChatTemplate:
         return text
 
     def efforts(self) -> list[str]:
-        """Return the reasoning efforts that the template accepts; none if it reads no effort."""
+        """Return the reasoning effort levels that the template accepts. The list is empty if it has no effort variable."""
         trials = {effort: self.facts.effort_variables(effort) for effort in EFFORTS}
         return [
             effort for effort, variables in trials.items() if variables and self._tried(_probe_chat("u"), variables)
@@ -140,10 +148,10 @@ class ChatTemplate:
                 found.append((earlier[0], list(dict.fromkeys(filter(None, opened)))))
         return found
 
-    # --- fitting ------------------------------------------------------------------------------------------------------
+    # --- adapting conversations to the template -----------------------------------------------------------------------
 
     def _with_any_tools(self, messages: Messages, variables: Variables, *, closed: bool) -> str:
-        """Render a conversation with its tools. Tools on whose schema the template fails are given to it in a plainer form."""
+        """Render a conversation with its tools. If the template fails on a tool's schema, retry with a simplified schema."""
         try:
             return self._whole(messages, variables, closed=closed)
         except CallerError:
@@ -167,7 +175,8 @@ class ChatTemplate:
                 if marks.issubset(_MARK.findall(self._render(fitted, variables, closed=closed))):
                     return self._render(form(messages), variables, closed=closed)
             except CallerError as error:
-                refusal = refusal or error  # Keep the first error, whose form is closest to the client's request.
+                # Keep the first error, because the first attempt is closest to the client's request.
+                refusal = refusal or error
         raise refusal or CallerError("the chat template leaves out some of these messages", param="messages")
 
     def _forms(self) -> Iterator[Callable[[Messages], Messages]]:
@@ -219,7 +228,7 @@ class ChatTemplate:
         self._reasoning_key = REASONING
 
     def _find_call_spelling(self) -> None:
-        """Find whether the template shows a call only if its arguments are JSON text, or if its content is null."""
+        """Detect whether the template needs a tool call's arguments as a JSON string, or the message's content as null."""
         for self._calls_without_content, self._arguments_as_text in itertools.product((False, True), repeat=2):
             if self._shows("uct"):
                 return
@@ -262,7 +271,7 @@ class ChatTemplate:
         return True
 
     def _tried(self, messages: Messages, variables: Variables, *, closed: bool = True) -> str:
-        """Return the rendered text, or "" if the template refuses."""
+        """Return the rendered text, or an empty string if the template rejects the conversation."""
         with contextlib.suppress(CallerError):
             return self._render(messages, variables, closed=closed)
         return ""

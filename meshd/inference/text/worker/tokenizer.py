@@ -28,6 +28,7 @@ from meshd.models.formats.manifest import read_manifest, tokenizer_sha256
 from meshd.models.gguf.tokenizer import TEMPLATES_KEY
 from meshd.models.tokenizer.tokenizer_json import TEMPLATE_FILE, library_vocabulary
 
+# The defaults of these sampling parameters are read from the model's generation config.
 _SAMPLING: Final = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
 _TEMPLATE_HINT: Final = "`meshd pull SOURCE --chat-template FILE` gives it one"
 _CHATML: Final = (
@@ -37,7 +38,7 @@ _CHATML: Final = (
 
 
 class TextModel(Encoder):
-    """Tokenizer, templates and end tokens of the model in ``folder``."""
+    """The tokenizer, chat templates and end-of-sequence tokens of the model in ``folder``."""
 
     fault = ""
 
@@ -70,7 +71,7 @@ class TextModel(Encoder):
         limit: int | None = None,
         verbatim: Mapping[str, Sequence[int]] | None = None,
     ) -> list[int]:
-        """Return the ids of messages in the chat template, as `Text.chat` defines them."""
+        """Apply the chat template to ``messages``, and return the token ids. See `Text.chat` for the arguments."""
         template = self._tool_template if (variables or {}).get("tools") else self._template
         prepared = self._masked_all(plain_messages(messages))
         text = template.render(prepared, self._masked_all(variables or {}), continue_final=continue_final)
@@ -151,7 +152,8 @@ class TextModel(Encoder):
         # `find_turn_end`.
         ids = self._plain(template.turn_end())
         inner = set(self._plain(template.notation.inner)) & self._added.keys() - self.eos_ids
-        # This token also ends reasoning or the text before a call, so it must not stop generation.
+        # Skip an end-of-turn token that also closes reasoning or the text before a tool call, because such a token must
+        # not stop generation.
         if ids and ids[0] in inner:
             ids = [i for i in ids if i in self._added and i not in inner]
         shared = self._special.get("bos_token") == self._special.get("eos_token")
@@ -209,7 +211,7 @@ def _sampling(folder: Path) -> dict[str, int | float]:
 
 
 class IdsOnly:
-    """Stands in for the `TextModel` of a model that has no tokenizer, because of ``cause``."""
+    """Replaces `TextModel` for a model without a usable tokenizer. ``cause`` gives the reason for error messages."""
 
     def __init__(self, folder: Path, cause: str) -> None:
         self.eos_ids = frozenset(config_end_ids(folder))
@@ -237,8 +239,11 @@ class IdsOnly:
 
 
 def open_text(folder: Path, read: Callable[[Path], TextModel] = TextModel) -> TextModel | IdsOnly:
-    """Open the folder's tokenizer. Raises ModelRefused for a tokenizer that was damaged since the model was stored, or that other
-    nodes can read and this one cannot."""
+    """Load the tokenizer in ``folder``, or return `IdsOnly` if the model has no usable tokenizer.
+
+    Raises ModelRefused if the tokenizer was corrupted after the model was stored, or if it needs llama.cpp and this
+    node does not have that installed.
+    """
     if not ENGINES["llama"].installed and library_vocabulary(folder) is not None:
         raise ModelRefused(
             "this node takes no requests: only llama.cpp reads this model's vocabulary; run `meshd install gguf`"
