@@ -158,7 +158,9 @@ def _extra_argument_hint(command: str, extra: str, takes: Collection[str]) -> st
         return ": an address is given as --url ADDRESS"
     if all(name.startswith("-") for name in takes):
         return f": it takes flags only; a node is given as {'--url ADDRESS' if '--url' in takes else '--state-dir DIR'}"
-    return ": put text with spaces into quotes" + (", and give a model as --model NAME" if "--model" in takes else "")
+    return ": put text with spaces into quotes" + (
+        "; to choose a model, use --model NAME" if "--model" in takes else ""
+    )
 
 
 def run_app(argv: list[str]) -> int:

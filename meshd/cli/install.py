@@ -154,7 +154,7 @@ def _delete_downloads(state: Path) -> None:
             typer.echo(f"deleted {-(-freed_bytes // MB)} MB of unfinished downloads")
         store.sweep()
     except MeshdError as error:
-        warn(f"unfinished downloads could not be deleted: {error.message}")
+        warn(f"unfinished downloads could not be deleted: {error.message}; they still take disk space")
 
 
 def _refuse_a_service(state: Path | None) -> None:

@@ -22,7 +22,7 @@ class MissReason(StrEnum):
 
 MISS_WORDS: Final[dict[str, str]] = {
     MissReason.CHANGED: "it differs from an earlier prompt",
-    MissReason.EVICTED: "cache reuse ended, as the rest of the prompt was no longer cached",
+    MissReason.EVICTED: "cache reuse ended, as the rest of the prompt was no longer cached and had to be processed again",
     MissReason.NO_CHECKPOINT: "cache reuse ended, as the model's state was not saved beyond that point",
     MissReason.HOLDER_GONE: "cache reuse ended, as the device that cached the rest has left or reloaded",
     MissReason.OTHER_ROUTE: "cache reuse ended, as the rest of the prompt is cached on other devices",

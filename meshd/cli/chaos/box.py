@@ -60,7 +60,10 @@ class Loopback:
             elif one.kind == "freeze":
                 self.room.freeze(name)
             else:
-                raise LocalError(f"the fault {one.kind} cannot be injected without network namespaces")
+                raise LocalError(
+                    f"the fault {one.kind} cannot be injected without network namespaces; "
+                    "to simulate network failures, run the test as root on Linux"
+                )
 
     def release(self, one: InjectedFault) -> None:
         """Revert the fault."""

@@ -84,6 +84,6 @@ def _part(path: Path) -> dict[str, object]:
     except OSError as error:
         raise UsageError(f"{path} cannot be read: {error.strerror}") from None
     if len(data) > MAX_FILE_BYTES:
-        raise UsageError(f"{path} is above {MAX_FILE_BYTES >> 20} MB, the size limit for an image")
+        raise UsageError(f"{path} is above {MAX_FILE_BYTES >> 20} MB, the size limit for an image; use a smaller file")
     kind = mimetypes.guess_type(path.name)[0] or "application/octet-stream"
     return {"type": "image_url", "image_url": {"url": f"data:{kind};base64,{base64.b64encode(data).decode()}"}}

@@ -49,7 +49,7 @@ def logs(
 ) -> None:
     """Print the log of this device's node, or of another one."""
     if as_json and follow:
-        raise UsageError("--follow cannot be combined with --json, which prints one document and exits")
+        raise UsageError("--follow cannot be combined with --json, which prints one document and exits; use only one")
     folder, foreign = state_dir(state), foreign_urls(url, state)
     with ExitStack() as stack:
         if foreign or node is not None:
@@ -168,7 +168,7 @@ def leave(state: StateDir = None) -> None:
     # --insecure-lan is safe here, because this only reads the settings and opens no port.
     key = background.settings(folder, ["--insecure-lan"]).mesh_key_path
     if not key.exists():
-        typer.echo("this device is in no room: it has no mesh key (a room's shared secret)")
+        typer.echo("this device is in no room: it has no mesh key (a room's shared secret), so nothing changed")
         return
     require_own_key(folder, key)
     service = installed(folder)

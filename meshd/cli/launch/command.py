@@ -63,7 +63,7 @@ def launch(
     key = api_key(folder)
     address = served_url(_address(url, state, key, may_start=not only_print))
     if key and not key.isascii():
-        raise UsageError("MESHD_API_KEY has non-ASCII characters, which coding agents cannot send")
+        raise UsageError("MESHD_API_KEY has non-ASCII characters, which coding agents cannot send; use an ASCII key")
     advice = cache(partial(_advice, agent, address, state))
     with Client(address, key=key) as client:
         chosen = choose(client, agent, model and text_of(model, "--model"), advice)

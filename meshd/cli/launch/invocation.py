@@ -126,7 +126,10 @@ def _settings(source: str, text: str) -> dict[str, object]:
     with suppress(ValueError, RecursionError):
         if isinstance(settings := json.loads(text), dict):
             return settings
-    raise UsageError(f"{source} is not a JSON object without comments, so the room's settings cannot be added to it")
+    raise UsageError(
+        f"{source} is not a JSON object without comments, so the room's settings cannot be added to it; "
+        "remove any comments, and check its syntax"
+    )
 
 
 def _overlaid(below: object, above: object, *, joins_lists: bool = False) -> object:

@@ -390,7 +390,7 @@ def _check_nodes(count: int, speeds: Sequence[float], without: int | None) -> No
 
 def _check_models(names: Sequence[str], draft: str | None) -> None:
     if len(names) > MAX_MODELS:
-        raise UsageError(f"{len(names)} models are given; a node serves at most {MAX_MODELS}")
+        raise UsageError(f"{len(names)} models are given; a node serves at most {MAX_MODELS}, so name fewer")
     if len(names) > 1 and draft not in (None, "off"):
         raise UsageError(
             "--draft: a draft model (a small model that speeds up generation) can "

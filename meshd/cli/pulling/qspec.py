@@ -38,7 +38,8 @@ def qspec(
     stored = store.get(model_name(model))
     if not can_record(stored.spec.dtype):
         raise LocalError(
-            "the reference outputs (qspec) cannot be recorded here:"
+            "the reference outputs (qspec), which verify that nodes compute the model correctly, cannot be recorded"
+            " here until its inference engine is installed:"
             f" {engine_of(stored.spec.dtype).missing(stored.spec.dtype)}"
         )
     with bars() as progress, store.qspec_draft(stored.manifest.spec) as draft:

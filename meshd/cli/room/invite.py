@@ -293,7 +293,10 @@ def _ask_the_owner(folder: Path, *, at_boot: bool | None, allow_upgrades: bool |
     if allow_upgrades is not None:
         consent.record(folder, allowed=allow_upgrades)
         if consent.is_given(settings) != allow_upgrades:
-            warn("your choice has no effect: this device's settings (allow_upgrades, upgrades_from) override it")
+            warn(
+                "your choice has no effect: this device's settings (allow_upgrades, upgrades_from) override it; "
+                "change those settings instead"
+            )
     return bool(at_boot)
 
 
@@ -318,7 +321,7 @@ def _start_at_boot(folder: Path) -> bool:
             raise LocalError(f"{service.file} starts another node")
         put_in_place(service)
     except LocalError as error:
-        warn(f"this device's node does not start at boot: {error.message}")
+        warn(f"this device's node does not start at boot: {error.message}; run `meshd restart` after a reboot")
         return False
     typer.echo(f"the node starts at boot ({service.kind}); `meshd leave` undoes that", err=True)
     if warning := service.warning():

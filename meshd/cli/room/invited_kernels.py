@@ -83,7 +83,7 @@ def _fetch_untrusted(link: JoinLink, target: build.Target) -> bytes:
                 if len(body) > _MAX_BYTES or time.monotonic() > give_up:
                     raise LocalError("the inviting node's response is too large or too slow")
     except httpx.RequestError as error:
-        raise LocalError(f"the inviting node does not answer ({why(error)})") from None
+        raise LocalError(f"the inviting node does not answer ({why(error)}), so the download was skipped") from None
     except httpx.InvalidURL:
         raise LocalError("the link's address is damaged") from None
     if response.status_code != HTTPStatus.OK:

@@ -21,8 +21,9 @@ def next_steps(state: Path, former_id: str) -> list[str]:
         )
     elif absent := [peer.name for peer in room.peers if not (peer.is_alive or peer.blocked)]:
         steps.append(
-            f"absent now: {', '.join(absent)}. To rejoin the room, each of these devices must run "
-            "the command that `meshd key show` prints here, and then `meshd key use`"
+            f"absent now: {', '.join(absent)}. These offline devices cannot rejoin the room without the new key. "
+            "First run `meshd key show` here, which prints a command. Run that command on each of them. "
+            "Then run `meshd key use` on each of them"
         )
     if _may_use_room_ca(state, room):
         steps += [

@@ -66,7 +66,9 @@ def hive(
     check: Annotated[
         bool,
         typer.Option(
-            "--check", help="Exit with 0 if healthy, 3 if a layer is on one node only, 4 if a layer is missing."
+            "--check",
+            help="For scripts: exit with 0 if healthy, 3 if a model layer is on one node only (a single point of "
+            "failure), 4 if a layer is missing (requests fail, or run slowly from disk).",
         ),
     ] = False,
     model: Annotated[

@@ -74,7 +74,10 @@ def upgrade(
         try:
             box = stack.enter_context(StateFolder(folder / mailbox.FOLDER))
         except StateError:
-            raise LocalError("another `meshd upgrade` runs on this device, or its disk cannot be written") from None
+            raise LocalError(
+                "another `meshd upgrade` runs on this device, or its disk cannot be written; "
+                "wait for that upgrade or check the disk, then try again"
+            ) from None
         if status_of(client).version == LEGACY_VERSION:
             restart_own(folder)
         # A newly started node needs time to discover its peers.

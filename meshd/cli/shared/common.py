@@ -213,7 +213,7 @@ def api_key(state: Path) -> str | None:
     """
     given = user_text.unquoted(os.environ.get("MESHD_API_KEY", "").strip()).removeprefix("Bearer ")
     if given and not is_sendable(given):
-        raise UsageError("MESHD_API_KEY contains a space, a line break or another invalid character")
+        raise UsageError("MESHD_API_KEY contains a space, a line break or another invalid character; set it again")
     if given:
         return given
     named = os.environ.get("MESHD_MESH_KEY")
@@ -290,7 +290,7 @@ def show(
 ) -> Any:
     """Print a document as JSON or as a table, once or until Ctrl-C. Returns the last document."""
     if as_json and watch:
-        raise UsageError("--watch cannot be combined with --json, which prints one document and exits")
+        raise UsageError("--watch cannot be combined with --json, which prints one document and exits; use only one")
     document = fetch()
     if as_json:
         typer.echo(json.dumps(document, ensure_ascii=False, indent=2))

@@ -71,7 +71,7 @@ async function attachPicture(file) {
     const url = await shrunk(file);
     show([...attached, { url }]);
   } catch {
-    toast(`This browser cannot read ${file.name} as an image.`);
+    toast(`This browser cannot read ${file.name} as an image. Save it as PNG or JPEG, and attach it again.`);
   }
 }
 
@@ -81,7 +81,7 @@ async function attachDocument(file) {
   show([...attached, pending]);
   const read = await readDocument(file, model(), used).catch((error) => ({
     name: file.name,
-    error: error instanceof Unreadable ? error.message : "The browser cannot open this file.",
+    error: error instanceof Unreadable ? error.message : "The browser cannot open this file. Attach it again, or paste its text.",
     beginning: error instanceof TooLong && error.beginning,
   }));
   replace(pending, read);

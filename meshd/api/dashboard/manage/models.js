@@ -80,7 +80,7 @@ async function load(name, chats = true) {
 
 async function remove(name) {
   const answer = await request("/admin/unload", { model: name, room: true });
-  if (answer?.unreached.length) say($("models-why"), `These devices have not received the change yet: ${answer.unreached.join(", ")}.`);
+  if (answer?.unreached.length) say($("models-why"), `These devices have not received the change yet: ${answer.unreached.join(", ")}. They may still serve the model.`);
   changed(null);
   search(0);
 }

@@ -5,7 +5,7 @@ import { $, count, duration, el, patch, pick, say } from "../dom.js";
 const MOST_BARS = 3;
 const MISSES = {
   changed: "it differs from an earlier prompt",
-  evicted: "cache reuse ended, as the rest of the prompt was no longer cached",
+  evicted: "cache reuse ended, as the rest of the prompt was no longer cached and had to be processed again",
   no_checkpoint: "cache reuse ended, as the model's state was not saved beyond that point",
   holder_gone: "cache reuse ended, as the device that cached the rest has left or reloaded",
   other_route: "cache reuse ended, as the rest of the prompt is cached on other devices",
