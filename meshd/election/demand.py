@@ -18,8 +18,8 @@ BUSY_S: Final = 3.0
 CONTENDED_BUSY_S: Final = 0.2
 # A model counts as recently used for this long after its last request.
 RECENT_S: Final = 60.0
-# A waiting request becomes overdue after this long, which lets another model finish a short response before it is
-# evicted.
+# Once a request has waited this long for its model, even a busy model may be evicted to free memory for it. The delay
+# gives the busy model time to finish a short response.
 OVERDUE_S: Final = 2.0
 SWITCH_S: Final = 3.0  # This is the maximum overhead of switching models, excluding the load itself.
 MAX_EVICTION_PROTECTION_S: Final = 120.0

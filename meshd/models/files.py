@@ -166,6 +166,7 @@ class FileLock:
 
 
 # --- progress ---------------------------------------------------------------------------------------------------------
-# A progress callback is called as ``progress(stage, done_bytes, total_bytes)``. The total is 0 if it is unknown.
+# A progress callback is called as ``progress(stage, done_bytes, total_bytes)``, with the name of the current step, the
+# bytes processed so far, and the bytes to process in all. The total is 0 if it is unknown.
 
 Progress = Callable[[str, int, int], None]

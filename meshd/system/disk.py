@@ -36,8 +36,8 @@ _MS_INVALIDATE: Final = 2
 ReadPieces = Callable[[Path, int, int, int], Iterator[bytes]]
 """A function ``read(path, start, size, piece_bytes)`` that yields a byte range of a file in chunks.
 
-Only the last chunk may be shorter than ``piece_bytes``. If the file is truncated, iteration stops before the incomplete
-chunk.
+The range begins at offset ``start`` and is ``size`` bytes long. Each chunk has ``piece_bytes`` bytes, but the last may
+be shorter. If the file is truncated, iteration stops before the incomplete chunk.
 """
 
 

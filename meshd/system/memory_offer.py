@@ -20,8 +20,8 @@ _MACOS_RESERVED_BYTES: Final = 2 << 30  # This much is left for other programs, 
 _WINDOWS_RESERVED_BYTES: Final = (
     1 << 30
 )  # The firmware and the desktop's graphics need this much of the hardware-reserved RAM.
-# A driver that reports less than this fraction of the reserved video memory allocates from ordinary RAM instead, as
-# some ROCm versions do.
+# Memory that is reserved for an integrated GPU counts as usable only if the driver reports at least this fraction of it
+# as free. A lower value suggests that the driver allocates from ordinary RAM instead, as some ROCm versions do.
 _MIN_VISIBLE_FRACTION: Final = 0.75
 
 

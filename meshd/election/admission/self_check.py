@@ -92,9 +92,13 @@ class DeferredSelfChecks:
 class VerifyingLoader:
     """A `Loader` that runs the self-check on each engine, unless ``enabled`` is False (``--no-admit``).
 
-    ``passed`` caches successful probes, and must be given only if the weights are verified at each load. ``on_failure``
-    is called when a probe fails. ``transfer_s`` is the extra time allowed for downloading a qspec. Without ``trial``
-    and ``later``, the loader does not wait for a qspec to be recorded.
+    The self-check compares an engine's output with the model's reference outputs (qspec). ``passed`` caches successful
+    checks, and must be given only if the weights are verified at each load. ``on_failure`` is called when a check
+    fails. ``transfer_s`` is the extra time allowed for downloading a qspec.
+
+    Two optional arguments handle a model that has no qspec yet. ``trial`` tracks the run that records the qspec, so
+    that the loader can wait for it. ``later`` collects the engines that start unchecked, and checks them once the qspec
+    exists.
     """
 
     def __init__(

@@ -39,7 +39,10 @@ def enforceable(schema: Any) -> Any:
 
 
 def with_subschemas(schema: dict[str, Any], change: Callable[[str, Any], Any]) -> dict[str, Any]:
-    """Return a copy of ``schema`` with ``change(keyword, subschema)`` in place of each of its own subschemas."""
+    """Return a copy of ``schema`` in which each direct subschema is replaced by the result of ``change``.
+
+    ``change`` receives the JSON Schema keyword that contains the subschema, and the subschema itself.
+    """
 
     def changed(key: str, value: Any) -> Any:
         if key in _SCHEMA_MAP_KEYWORDS and isinstance(value, dict):

@@ -145,9 +145,10 @@ def _on(device: torch.device, call: Call) -> Call:
 def _grouped(calls: Iterable[BlockCall | RowCall]) -> Iterator[Call]:
     """Batch the single decode rows of several sessions. Long sessions stay separate, as batching copies their KV.
 
-    An arena of equal-sized slots would avoid the copy, but it reads every slot up to the longest session, and small
-    devices have no memory for its free slots. With SmolLM2's 30 layers, 16 sessions and one thread, a step measured 30
-    ms instead of 42 at 300 positions each, and 31.5 ms instead of 30.8 at 50 to 350 positions.
+    The rejected alternative, an arena of equal-sized KV slots, avoids the copy. But it reads every slot up to the
+    longest session, and small devices have no memory for its free slots. With SmolLM2's 30 layers, 16 sessions and one
+    thread, a step took 30 ms with the arena and 42 ms with copying when every session had 300 tokens. With sessions of
+    50 to 350 tokens, it took 31.5 ms with the arena and 30.8 ms with copying.
     """
     alike: dict[tuple[int, int], list[RowCall]] = {}
     for call in calls:

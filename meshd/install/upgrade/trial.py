@@ -68,7 +68,9 @@ def stop_watcher(state: Path) -> None:
 def run(
     trial: BuildTrial, state: Path, argv: Sequence[str], *, sockets: Sequence[int], alive: Callable[[], None]
 ) -> str:
-    """Run a build on trial, and activate it if it is confirmed. Return why it failed, or "" on success.
+    """Run a new build on trial, and activate it once the `meshd upgrade` command confirms that it works.
+
+    Returns why the build failed, or "" on success.
 
     The build inherits the descriptors in ``sockets``. ``alive`` feeds the watchdog of this process's supervisor. Raises
     TrialStopped.

@@ -70,7 +70,8 @@ It receives a folder with the config and tokenizer files before the weights are 
 TryOut = Callable[[Path, Callable[[], bool]], None]
 """A callback that tests the tokenizer and chat template in a folder, and may raise to prevent the transfer.
 
-If the test fails, the callback calls its second argument, which runs `check_tokenizer` on that folder.
+The first argument is the folder. The second is a function that returns whether the tokenizer can be read, and warns if
+not. The callback calls it after a failed test, to tell a broken tokenizer from a broken chat template.
 """
 
 # This explains to the user why an imported model could not be checked for updates.

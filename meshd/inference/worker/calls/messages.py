@@ -210,6 +210,7 @@ class EndBorrow(Packed, frozen=True):
     KIND = "end_borrow"
 
 
+# These kinds of call manage tensor parallelism between two engines. The worker passes them to `PairingStage.pair`.
 PAIRING_KINDS: Final = frozenset(shape.KIND for shape in (BePartner, Borrow, ReadBorrowed, EndBorrow))
 
 

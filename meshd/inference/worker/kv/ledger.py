@@ -82,8 +82,9 @@ COPIES: Final = (Use.COPY, Use.ENDED_COPY, Use.RESTORED_COPY)
 class Account:
     """The ledger entry for the memory of one KV state.
 
-    ``give_up(loss, missing_bytes, why)`` is the eviction callback. It returns the remaining size, or None if the whole
-    state was freed.
+    The ledger calls ``give_up(loss, missing_bytes, why)`` to evict memory from this state. ``loss`` selects the part to
+    free, ``missing_bytes`` is how much memory is still needed, and ``why`` is what triggered the eviction. The callback
+    returns the state's remaining size in bytes, or None if the whole state was freed.
     """
 
     use: Use
