@@ -113,7 +113,7 @@ class Weights:
         self, served: LocalModel, layers: LayerRange, lacking: ModelRefused, why_not: MeshdError
     ) -> None:
         if self._pull is None or served.folder is None:
-            raise ModelRefused(f"{lacking.message}; neighbours: {why_not.message}")
+            raise ModelRefused(f"{lacking.message}; peers: {why_not.message}")
         try:
             await self._pull(stored_name(served.spec.name), layers)
         except LocalError as error:

@@ -144,7 +144,7 @@ class IntegrityService:
             except StoreMissing:
                 raise
             except MeshdError as why_not:
-                raise ModelRefused(f"{self._name}: {error.message}; neighbours: {why_not.message}") from error
+                raise ModelRefused(f"{self._name}: {error.message}; peers: {why_not.message}") from error
             await self._record(folder, "repaired", names, "a neighbour")
 
     async def check_layers(self, layers: LayerRange, progress: Callable[[float], None]) -> None:

@@ -56,7 +56,7 @@ def test_a_device_that_is_away_is_blocked_once_by_all_who_hear_of_it(nodes, tmp_
         ("old", "drain", 409, "old runs an older meshd (0.2.0), which accepts no commands"),
         ("older", "remove", 409, "older runs an older meshd (0.1.0), which accepts no commands"),
         ("silent", "restart", 503, "silent does not answer"),
-        ("dead", "drain", 503, "dead is away"),
+        ("dead", "drain", 503, "dead is offline"),
         ("", "drain", 404, "the room has no node"),
         ("n2", "upgrade", 400, "action must be one of drain, resume, restart, remove"),
     ],

@@ -97,7 +97,7 @@ def test_a_photo_of_48_megapixels_is_scaled_down():
         (b"\0\0\0\x18ftypheic" + bytes(40), "is HEIC"),
         (saved(noise(), "TIFF"), "is TIFF"),
         (b"<!DOCTYPE html><svg>", "is a web page"),
-        (b"", "is no PNG"),
+        (b"", "is not PNG"),
     ],
     ids=["bomb", "strip", "heic", "tiff", "page", "empty"],
 )

@@ -280,7 +280,7 @@ async def test_a_spare_that_comes_after_a_first_turn_protects_the_second(script)
 @story
 async def test_a_device_with_the_files_is_soon_a_spare_in_a_room_that_is_never_idle(script):
     states = []
-    with mock.patch.multiple(service, BUSY_S=300.0, _is_idle=lambda _directory: False):
+    with mock.patch.multiple(service, MAX_FETCH_PAUSE_S=300.0, _is_idle=lambda _directory: False):
         front, _ = await halves(script)
         with trio.fail_after(20):
             while states[-1:] != ["ready"]:
@@ -305,7 +305,7 @@ async def test_fetching_a_spare_rests_while_the_room_is_in_use(script):
             rests_s.append(round(trio.current_time() - began))
 
     with (
-        mock.patch.multiple(service, BUSY_S=300.0, _is_idle=lambda _directory: is_idle),
+        mock.patch.multiple(service, MAX_FETCH_PAUSE_S=300.0, _is_idle=lambda _directory: is_idle),
         mock.patch.object(SpareStore, "fetch", fetch),
     ):
         await halves(script)
