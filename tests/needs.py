@@ -22,6 +22,7 @@ PACKAGES = {
     "miniupnpd": "miniupnpd",
     "nft": "nftables",
     "nginx": "nginx",
+    "openssl": "openssl",
     "prometheus": "prometheus",
     "promtool": "prometheus",
     "qemu-aarch64": "qemu-user",

@@ -51,7 +51,10 @@ def quickly(test):
 
     @functools.wraps(test)
     def run(**fixtures):
-        with mock.patch.multiple(service, SEND_INTERVAL_S=0.02, RETRY_S=0.02), mock.patch.object(bridge, "POLL_S", 0.005):
+        with (
+            mock.patch.multiple(service, SEND_INTERVAL_S=0.02, RETRY_S=0.02),
+            mock.patch.object(bridge, "POLL_S", 0.005),
+        ):
             trio.run(main, fixtures)
 
     signature = inspect.signature(test)
