@@ -103,7 +103,11 @@ class PoolLimit:
         copied_bytes = next((size for size in choices if demand.beside_copies(size) >= kept_bytes), 0)
         most_bytes = demand.beside_copies(copied_bytes)
         # If the replication headroom does not fit, chats and replicated KV each get half of the remaining memory.
-        ceiling_bytes = max(demand.beside_copies(_COPY_HEADROOM * copied_bytes), (kept_bytes + most_bytes) // 2)
+        # That also applies after a session that was too long to replicate, since shorter ones may follow.
+        ceiling_bytes = (kept_bytes + most_bytes) // 2
+        was_too_long = bool(demand.reserve.ratio) and self._largest_session.value > copied_bytes
+        if not was_too_long:
+            ceiling_bytes = max(ceiling_bytes, demand.beside_copies(_COPY_HEADROOM * copied_bytes))
         ceiling_bytes = min(ceiling_bytes, demand.budget_bytes)
         floor_bytes = min(_CHAT_HEADROOM * kept_bytes, ceiling_bytes)
 

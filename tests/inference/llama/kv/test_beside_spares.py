@@ -96,3 +96,11 @@ def test_the_spare_keeps_its_copies_under_a_flood_of_one_off_requests(stage):
             node.resizes.clear()
     assert all(node.was_copied[-8:])
     assert not node.resizes
+
+
+def test_short_requests_are_still_replicated_after_one_that_was_too_long(stage):
+    node = Node(stage, 0.1)
+    for request, share in enumerate((0.55, 0.03, 0.03)):
+        node.ask(request, int(share * node.context / BLOCK))
+    node.assert_fits()
+    assert node.was_copied == [False, True, True]
