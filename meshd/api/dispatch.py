@@ -221,6 +221,11 @@ class Dispatcher:
             except (NoOtherEntry, StageUnavailable):
                 if request.passed_on or not await start.wait_for_change(meant, local, left_s):
                     raise
+            except EntriesLost as lost:
+                # This node may have loaded the model since it forwarded the request.
+                if (local := self._lookup.local(meant)) is None:
+                    raise
+                return await self._resume_here(operation, call, local, writer, lost)
 
     async def _run_here(
         self, operation: _Operation, call: _Call, local: HostedModel, own: EntryModel, writer: Writer
