@@ -193,7 +193,7 @@ class Rollout:
         if failure := self._try(node, before, build):
             came_back = self._until_it_serves(node, lambda runs: runs.phase == "idle")
             back = f"was rolled back to {before.version}" if came_back else "has not come back yet"
-            cause = (came_back and came_back.failure.removeprefix("the upgrade was refused")) or failure
+            cause = (came_back and came_back.failure.removeprefix("it was refused")) or failure
             raise LocalError(
                 f"{build.version} does not work on {name}: {cause}. The device "
                 f"{back}, and {stops}; see `meshd logs --node {name}`"
