@@ -287,9 +287,11 @@ def test_a_dated_qspec_is_used_until_it_can_be_replaced(stored, monkeypatch, sou
     write_qspec(stored)
     make_dated(stored.qspec)
     node = Node(stored, neighbour_has=source == "neighbour")
-    said = {"neighbour": "replaces", "recording": "are recorded", "nobody": "only a device with the whole model"}[
-        source
-    ]
+    said = {
+        "neighbour": "replace those",
+        "recording": "are recorded",
+        "nobody": "only a device with the whole model",
+    }[source]
 
     async def is_dated():
         return (await node.expected(stored.spec.digest)).cases(LayerRange(0, 1), "bf16", Random(1))[0].prompt.dated
@@ -303,7 +305,8 @@ def test_a_dated_qspec_is_used_until_it_can_be_replaced(stored, monkeypatch, sou
                 await trio.testing.wait_all_threads_completed()
                 assert node.asked == 0
                 node.expected.doubt()
-            await until(lambda: said in "".join(node.log))
+            with trio.fail_after(60):
+                await until(lambda: said in "".join(node.log))
             assert await is_dated() == QspecFile(stored.qspec, stored.spec).dated == (source == "nobody")
             nursery.cancel_scope.cancel()
 
