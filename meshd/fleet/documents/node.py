@@ -112,7 +112,7 @@ class SeenPeer:
             state=found["state"],
             epoch=found.get("epoch", 0),
             mesh=found["mesh"],
-            http=found["http"],
+            http=found.get("http_direct") or found["http"],
             engine=found.get("engine"),
             layers=found["layers"],
             is_loading=bool(found["loading"]),
