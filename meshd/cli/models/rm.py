@@ -155,7 +155,7 @@ def _delete(meant: str, store: ModelStore, state: Path) -> int:
     from meshd.node.log_file import log_deletion
 
     freed_bytes = store.remove(meant)
-    log_deletion(state, "rm", f"{meant} is deleted: requested by a user")
+    log_deletion(state, "rm", f"{meant} is deleted: a user requested it")
     return freed_bytes
 
 
