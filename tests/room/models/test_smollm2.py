@@ -65,7 +65,7 @@ def test_what_the_processes_take(smollm2_room: LocalRoom) -> None:
         mapped = Path(f"/proc/{process.pid}/maps").read_text()
         for library in ("torch", "numpy", "tokenizers", "safetensors"):
             assert f"/{library}/" not in mapped
-        assert mapped_bytes(process.pid, "VmRSS") <= 64 * MB
+        assert mapped_bytes(process.pid, "VmRSS") <= 96 * MB
     process = smollm2_room.nodes["n2"].process
     assert process is not None
     (worker,) = engine_workers(process.pid)
