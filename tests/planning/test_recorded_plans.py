@@ -125,7 +125,9 @@ def _grants_of(advert: Advert, room: GeneratedRoom, layout: Layout, random: Rand
 def _beside_spares(kv_bytes: int, random: Random) -> object:
     def use() -> KvUse:
         used_bytes = random.choice((0, kv_bytes // 8))
-        return KvUse(random.randint(1, 9), used_bytes, used_bytes + random.choice((0, kv_bytes // 5)))
+        found = KvUse(random.randint(1, 9), used_bytes, used_bytes + random.choice((0, kv_bytes // 5)))
+        # The engine's ledger decides this claim. The record assumes that it allows sessions to grow by an eighth.
+        return replace(found, claimed_bytes=min(found.held_bytes, used_bytes * 9 // 8))
 
     own, from_disk = divide_kv(kv_bytes, use(), [use() for _ in range(random.randint(1, 2))], 20 * MB, copies=True)
     return [astuple(grant) for grant in (own, *from_disk)]
