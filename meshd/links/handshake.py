@@ -38,6 +38,10 @@ class SameNodeId(WrongPeer):
     """Both ends have the same node id: the node has dialled itself, or a device with a clone of its disk."""
 
 
+class HelloRefused(WrongPeer):
+    """The peer has refused the link with a reason, for example because its remote access is off."""
+
+
 class ClosedWithoutKey(LinkLost):
     """The peer closed an unencrypted connection, so it may require a mesh key. The message explains how to add one."""
 
@@ -223,7 +227,7 @@ class HelloExchange:
             case StreamFailed(_, error) if refuses_own_id(error.message):
                 raise SameNodeId(f"refused: {error.message}")
             case StreamFailed(_, error):
-                raise WrongPeer(f"refused: {error.message}")
+                raise HelloRefused(f"refused: {error.message}")
             case StreamOpened() | Arrived():
                 raise BadFrame("a link that does not begin with a hello")
             case _:

@@ -16,7 +16,7 @@ from meshd.gossip.homing import PublicAddressTracker
 from meshd.gossip.invites.link import is_bare_address
 from meshd.gossip.messages.adverts import advert_untrusted, encode_advert
 from meshd.gossip.seeds import addresses_to_remember, outside_addresses
-from meshd.links.handshake import SameNodeId
+from meshd.links.handshake import HelloRefused, SameNodeId
 from meshd.node.remote import home_check
 from meshd.node.remote.gate import REFUSAL
 from meshd.node.remote.home_check import CHECK_S, HomeCheck
@@ -43,7 +43,7 @@ def dns(monkeypatch):
         (MISSPELT, [LAN], None, "does not resolve", "meshd join ADDRESS"),
         (MISSPELT, [], None, "has no network", "meshd status"),
         (NAME, [LAN], WrongPeer("another mesh"), "another mesh", "meshd join LINK"),
-        (NAME, [LAN], WrongPeer(f"{PUBLIC}: refused: {REFUSAL}"), "remote access is off", "meshd status"),
+        (NAME, [LAN], HelloRefused(f"{PUBLIC}: refused: {REFUSAL}"), "remote access is off", "meshd status"),
     ],
 )
 def test_the_cause_is_named_until_home_is_back(home, own, error, cause, command):

@@ -10,7 +10,7 @@ import trio
 from meshd.errors import Conflict, LinkLost, MeshdError, WrongPeer
 from meshd.gossip.addresses import is_literal
 from meshd.gossip.service import literals
-from meshd.links.handshake import SameNodeId
+from meshd.links.handshake import HelloRefused, SameNodeId
 from meshd.status.documents import Finding
 from meshd.vocabulary import Endpoint
 
@@ -68,7 +68,7 @@ class HomeCheck:
         error = await self._try(address)
         if isinstance(error, SameNodeId):
             raise Conflict(f"{address} is this device; give the address of another member")
-        if error is not None and _is_refusal(error):
+        if isinstance(error, HelloRefused):
             raise Conflict(error.message)
         if isinstance(error, WrongPeer):
             raise Conflict(f"{error.message}; to get that room's key, run `meshd invite` there")
@@ -93,17 +93,12 @@ class HomeCheck:
         return failure
 
 
-def _is_refusal(error: MeshdError) -> bool:
-    """Return whether a node of this room has refused the link with a reason, for example because remote access is off."""
-    return isinstance(error, WrongPeer) and "refused: " in error.message
-
-
 def _explain(home: Endpoint, error: MeshdError | None, *, has_network: bool) -> tuple[str, str, str]:
     """Return the likely reason why the home network is unreachable, a suggested fix, and the command to run.
 
     ``error`` is None until a connection attempt has failed.
     """
-    if error is not None and _is_refusal(error):
+    if isinstance(error, HelloRefused):
         return error.message, "that must be changed at home. This device then rejoins by itself", "meshd status"
     if isinstance(error, WrongPeer):
         cause = f"a node answers at home's address, but makes no link with this one ({error.message})"
