@@ -113,7 +113,7 @@ def test_a_key_in_the_link_is_taken_and_hidden(browser: Browser) -> None:
 def test_events_come_as_they_happen_or_with_the_document(page: Page, rig: TellingRig, url: str) -> None:
     page.until("document.body?.dataset.feed === 'live'")
     rig.tell(url, "suspect")
-    page.until("document.querySelector('#event-list').textContent.includes('n2 does not answer')")
+    page.until("document.querySelector('#event-list').textContent.includes('n2 is not responding')")
     page.send("Network.enable")
     page.send("Network.setBlockedURLs", {"urls": ["*/events*"]})
     page.reload()
@@ -282,7 +282,7 @@ def test_an_answer_that_was_cut_says_why(page: Page) -> None:
     configure(page, max_tokens=99)
     page.type("#chat-text", "and now?")
     page.press("Enter")
-    page.until("document.querySelectorAll('.theirs .how')[1]?.textContent.includes('the context is full')")
+    page.until("document.querySelectorAll('.theirs .how')[1]?.textContent.includes('the context window is full')")
 
 
 def test_an_error_is_told_where_the_answer_would_be(browser: Browser) -> None:
