@@ -595,7 +595,8 @@ def as_given(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Co
     }
     for name in environ:
         key = name.removeprefix("MESHD_").lower()
-        # MESHD_ variables have other uses too, so warn only about near misses.
+        # Some MESHD_ environment variables are not settings, so warn only about names that look like a misspelled
+        # setting.
         if key == name.lower() or key in _FIELDS:
             continue
         if near := user_text.did_you_mean(key, _FIELDS, show=lambda field: f"MESHD_{field.upper()}", likeness=0.8):

@@ -155,7 +155,8 @@ def models(text: str) -> str:
 def model_name(text: str) -> str:
     """Parse one ``--model`` value. Raises ValueError, or UsageError for an invalid synthetic test model."""
     plain = user_text.plain(text)
-    # Other names are not normalised, because a file name may contain a typographic dash.
+    # Punctuation is normalised to ASCII only in these kinds of name. Any other text may be a file name that really
+    # contains a typographic dash.
     if is_short_name(plain) or "/" in plain or plain.startswith("hash:"):
         text = plain
     if text.startswith("hash:"):

@@ -192,7 +192,8 @@ async def _run(folder: StateFolder, argv: Sequence[str], run: NextRun, copy: Log
         upgrades = daemon.upgrades
         if daemon.devices.removed:
             forget_room(config.state, config.mesh_key_path)
-            node_key.renew(folder)  # The room may block the old identity, so rejoining by invite needs a new one.
+            # The old node id may still be on the block list, so create a new identity with which the device can rejoin.
+            node_key.renew(folder)
             # Supervisors do not restart the daemon after the exit status of a UsageError.
             raise UsageError("an admin has removed this device from its room; `meshd join LINK` brings it back")
         if daemon.node.stopped.is_set():  # A stop command may have arrived while the node was draining for a restart.
@@ -264,7 +265,7 @@ class Daemon:
         # These services manage the models. Each available model gets a `ModelHost` with its own services.
         self.room_list = ListService(*common, state=config.state, epoch=identity.epoch, ring=ring)
         left_out = LeftOut(roster, self.room_list)
-        # The CPU's capability is measured once, before any model uses memory.
+        # The CPU is measured only once for layer placement, before any model has taken memory.
         self.hosts = HostTable(roster, Observer(*common, config=config, planner=self.planner), cpu_placement(config))
         roster.verdict = self.hosts.verdict
         self.residency = ResidencyService(
@@ -504,8 +505,9 @@ class Daemon:
             nursery.start_soon(self.yielding.run)
         nursery.start_soon(notifier.run, self.node.summary)
         notifier.send(READY=1)  # HTTP is up. /readyz reports separately whether layers are served.
-        # Freeze code and tables so that the GC skips them. A full collection then takes 5 ms and can run five times as often.
-        # Otherwise cycles from requests and lost links grow to 2 MB in the minutes between collections (measured).
+        # Exclude the objects created at startup from garbage collection. A full collection then takes 5 ms, so it can
+        # run five times as often. Otherwise reference cycles from requests and closed connections grow to a measured 2
+        # MB in the minutes between collections.
         gc.collect()
         gc.freeze()
         gc.set_threshold(700, 10, 2)

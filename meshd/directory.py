@@ -69,8 +69,8 @@ class Member:
     # This is true if the node's discovery beacons still arrive, although gossip has declared it dead.
     beacon_only: bool = False
     far_ms: float = 0.0  # This is the minimum recent round-trip time for a node at another site, and 0 otherwise.
-    # This is true if the node passed its latest output verification since it started, even if that covered other
-    # layers.
+    # A node is trusted if it passed the latest check of its output since it started, even if it has loaded other layers
+    # since that check.
     trusted: bool = False
     blocked: bool = False  # The node is on the block list, so it is not admitted even if it is healthy.
     # The node is suspect or dead, but the cause may be a brief network outage (`gossip/recall.py`).
@@ -84,7 +84,7 @@ class Member:
 
     @property
     def is_unheard(self) -> bool:
-        """Whether the member is unresponsive but still counts as present."""
+        """Whether the member has stopped responding, but is not yet considered to have left the cluster."""
         return self.awaited or self.state is NodeStatus.SUSPECT
 
     @property
@@ -174,10 +174,10 @@ class Member:
         return replace(self, advert=advert, admitted=self.trusted or self.admitted, claim_ratio=None)
 
     def running(self, layers: LayerRange) -> Member:
-        """Return the view of this member that can run ``layers``.
+        """Return the `Member` object that describes how this node would run ``layers``.
 
-        This is the matching entry of `spares` if the node has those layers only on disk, and otherwise the member
-        itself.
+        If the node has those layers only on disk, the result is the matching entry of `spares`. Otherwise it is
+        ``self``.
         """
         stages = (each for each in (self, *self.spares) if (held := each.advert.offer.layers) and held.covers(layers))
         return next(stages, self)
@@ -322,7 +322,10 @@ def _routing_facts(member: Member) -> tuple[object, ...]:
 
 
 def trial_progress(members: Iterable[Member], digest: str) -> float | None:
-    """Return the progress (0..1) of the model's most advanced trial run on these members, or None if none is running."""
+    """Return how far (0..1) these members are in recording the model's reference outputs (its trial run).
+
+    The result is the progress of the most advanced member, or None if no member is recording them.
+    """
     offers = (offer for member in members if member.is_here for offer in member.advert.offers)
     return max((each.trial for each in offers if each.digest == digest and each.trial is not None), default=None)
 
@@ -385,7 +388,11 @@ class Roster:
         self.publish()
 
     def set_self(self, advert: Advert) -> None:
-        """Set this node's advertisement. Layers are advertised only after the self-check, so they count as admitted."""
+        """Set the description that this node advertises to its peers.
+
+        The advertised layers count as verified, because a node advertises layers only after they have passed its
+        self-check.
+        """
         state = NodeStatus.DRAINING if advert.draining else NodeStatus.ALIVE
         self._me = Member(
             advert,

@@ -220,7 +220,10 @@ class StageUnavailable(MeshdError):
 
 
 class NotReady(MeshdError):
-    """This node cannot accept requests now (it has no model yet, is draining or has failed). Try another entry node."""
+    """This node cannot accept requests now, because it has no model yet, is draining or has failed.
+
+    The client should send the request to another node.
+    """
 
     code = "not_ready"
     status = 503
@@ -285,7 +288,7 @@ class WrongPeer(PeerError):
 
 
 class NeedRows(PeerError):
-    """A stage lacks a session's earlier positions, and needs the hidden states from position ``have`` on."""
+    """A pipeline stage lacks earlier tokens of a request, and needs their hidden states from position ``have`` on."""
 
     code = "need_rows"
 

@@ -18,7 +18,7 @@ import trio
 from meshd.errors import Busy
 
 LINGER_S: Final = 3.0
-"""How long guests wait after an owner's job, because one request may submit several jobs in sequence."""
+"""How long guests' jobs are held back after a job of the cluster's owner, whose request may submit another job next."""
 
 
 class FairQueue:

@@ -23,7 +23,8 @@ from typing import Annotated, Any, Final, NewType
 from msgspec import Meta, Struct
 
 MB: Final = 1 << 20
-_SLOWEST_BYTES_PER_S: Final = 2 * MB  # Timeouts assume the throughput of poor Wi-Fi or a memory card.
+# Transfer timeouts assume at least this throughput, which is that of poor Wi-Fi or a memory card.
+_SLOWEST_BYTES_PER_S: Final = 2 * MB
 MAX_LAYERS: Final = 1 << 20
 # A node serves at most this many models, because its advertisement of them must fit in one datagram.
 MAX_MODELS: Final = 6
@@ -31,10 +32,10 @@ MAX_LAMPORT_TIME: Final = 1 << 48
 MAX_SPARES: Final = 4  # A node keeps at most this many layer ranges of a model on disk for failover (spares).
 MAX_STORED: Final = 6  # A node advertises at most this many on-disk layer ranges per model (`Offer.stored`).
 FIRST_SPARE: Final = 1 << 24
-"""The lowest engine generation number (`Offer.generation`) that denotes layers running from disk (a spare).
+"""Engine instance numbers (`Offer.generation`) from this value up are reserved for layers that run from disk.
 
-The generation of a pipeline stage therefore shows whether it runs from disk, even after a node of an older release has
-forwarded the route.
+Older releases forward the number unchanged, so it identifies such a pipeline stage even in a route that they have
+relayed.
 """
 
 F16: Final = "f16"
@@ -305,7 +306,10 @@ class Demand(IntEnum):
 
 
 class Residence(Struct, frozen=True, array_like=True):
-    """A model's demand and assigned layers on one node, from which `planning.planner` decides which models are in memory."""
+    """How much a model is in demand on one node, and which of its layers are assigned to that node.
+
+    `planning.planner` uses this to decide which models to keep in memory.
+    """
 
     demand: Demand = Demand.EXPIRED
     # This is the Lamport timestamp of the model's last use on this node.
@@ -403,8 +407,8 @@ class Offer:
     # This describes the model's demand and memory use on the node. It is set only if some node in the room shares its
     # memory among models.
     residence: Residence | None = None
-    # This is set only while two different models have the same name. It is how long this model had been served when the
-    # conflict began.
+    # If two different models have the same name, this field tells how long this one had been served when the conflict
+    # began. Otherwise it is None.
     age_s: float | None = None
     # If a node serves several models, these two fields override `Advert.capability` and `Advert.entry` for this model.
     own_capability: Capability | None = None
@@ -414,8 +418,8 @@ class Offer:
     private: bool = False
     # This is the longest session that fits in the KV cache. It is 0 for older releases, which do not report it.
     kv_tokens: int = 0
-    # This is the token capacity across all sessions. It is set only if the node can serve any subrange of its layers as
-    # a stage.
+    # The KV cache holds this many tokens across all requests. The field is set only if the node can run any subrange of
+    # its layers as a pipeline stage.
     split_tokens: int = 0
     task: str = ""  # The task is "embedding" or "rerank", or empty for text generation.
     projector: str = ""  # This is the hash prefix of the vision projector, while the node uses one to encode images.
@@ -433,8 +437,8 @@ class Offer:
     overflows: bool = False
     # This is true if the node uses the shardable form of a model that older releases can only run unsharded.
     divided: bool = False
-    # If this is true, nodes of older releases are told that this node only accepts requests and has no memory for the
-    # model.
+    # If this is true, the node hides its layers and memory for this model from peers that run older releases. They see
+    # it only as a node that accepts client requests.
     concealed: bool = False
     # If this is true, the layers serve only this node's own requests, and are not advertised to peers.
     local_only: bool = False
@@ -480,7 +484,7 @@ class Offer:
 
     @property
     def shares_prefills(self) -> bool:
-        """Whether the node announces to its peers the long prefills of the requests that it coordinates."""
+        """Whether the node notifies its peers when one of its requests is prefilling a long prompt."""
         return self.capability_version >= 5
 
     @property
@@ -603,7 +607,7 @@ class Health:
     # ``jammed`` (unavailable for new work), which every release understands.
     yielding: bool = False
     jammed: bool = False
-    # This is the KV replication lag: the number of token positions that the standbys still lack.
+    # KV cache replication from this node to its standby nodes lags by this many tokens.
     copies_behind: int = 0
     # This is the free disk space for the model store, or None if it is unknown. Forecasts of what the room can run use
     # it.

@@ -215,7 +215,8 @@ class App:
         """Return a request's handler and body limit. Raises Forbidden, NotFound, WrongMethod, Unauthorized."""
         if allowed := self.guards.preflight(head):
             return RequestPlan(0, partial(_preflight, allowed), tenant=anonymous_tenant(head))
-        # A health check may come from any origin if its challenge was derived from a valid API key.
+        # Skip the Host and Origin checks for a health check whose sender has shown that it knows a valid API key, as
+        # another node's dashboard does.
         allows_any_origin = ("Access-Control-Allow-Origin", "*") in self._proof_headers(head, self.guards.access)
         if not allows_any_origin:
             self.guards.page(head, authority)

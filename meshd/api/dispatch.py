@@ -47,7 +47,8 @@ MAX_REQUESTS = 256
 # This response header tells a non-admin client that its keep_alive was ignored. Only an admin may decide which models
 # stay loaded.
 KEEP_ALIVE_IGNORED = ("X-Mesh-Ignored", "keep_alive")
-# This header forwards the client's short model name, which older entry nodes may not recognise.
+# When a request is forwarded, this header carries the model name as the client typed it. The body then has the full
+# name, because older nodes may not recognise short names.
 TYPED_MODEL = "x-mesh-typed-model"
 
 
@@ -245,7 +246,10 @@ class Dispatcher:
     async def _resume_here(
         self, operation: _Operation, call: _Call, local: HostedModel, writer: Writer, lost: EntriesLost
     ) -> Response | None:
-        """Finish a request that was forwarded to a site which is now unreachable. Raises ``lost`` if this node cannot."""
+        """Finish a request on this node after the remote nodes to which it was forwarded have become unreachable.
+
+        Raises the error ``lost`` if this node cannot run the request.
+        """
         own = owner(local, call.request.tenant)
         if own is None or _should_forward_to_remote_site(operation, call.request, local, own):
             raise lost

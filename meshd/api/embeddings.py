@@ -227,8 +227,9 @@ _TOKENIZE_BATCH_CHARS: Final = 128 << 10
 _MAX_RANK_FIELDS: Final = 16
 # The check for ids from another tokenizer examines this many inputs, and this many ids of each input.
 _TRIED_INPUTS, _TRIED_IDS = 16, 64
-# Token ids are rejected as another tokenizer's if at least _FEWEST_IDS were tested, and decoding and re-encoding loses
-# at least _FEWEST_LOST of them and the fraction _LOST_SHARE. OpenAI's ids lose 40% with BERT's vocabulary, and 4% with
+# These thresholds detect token ids that come from another model's tokenizer. The ids are decoded and encoded again. A
+# request is rejected if at least `_FEWEST_IDS` ids were tested, and the number that did not survive reaches both
+# `_FEWEST_LOST` and the fraction `_LOST_SHARE`. Of OpenAI's ids, 40% do not survive with BERT's vocabulary, and 4% with
 # XLM-R's.
 _FEWEST_IDS, _FEWEST_LOST, _LOST_SHARE = 6, 3, 0.02
 
@@ -316,11 +317,13 @@ async def _refuse_foreign_ids(items: Sequence[Any], own: EntryModel) -> None:
             return
         ids = _checked_ids(item, f"input[{at}]", own)
         if (before or after) and ids[: len(before)] == before and ids[len(ids) - len(after) :] == after:
-            return  # Only the model's own tokenizer adds these special tokens.
+            return  # Accept the ids, because they include special tokens that only the model's own tokenizer adds.
         spelled = await _decodable_prefix(ids, own)
         changed, again = await _round_trip(spelled, own)
         if changed and (await _round_trip(await _decodable_prefix(again[len(before) :], own), own))[0]:
-            continue  # Skip this input, because even the model's own ids for it fail the round trip.
+            # This input proves nothing, because even ids from the model's own tokenizer change when its text is decoded
+            # and encoded again.
+            continue
         tried, lost = tried + len(spelled), lost + changed
     if tried >= _FEWEST_IDS and lost >= max(_FEWEST_LOST, _LOST_SHARE * tried):
         raise CallerError(

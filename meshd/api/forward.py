@@ -58,13 +58,15 @@ from meshd.planning.away import can_answer_alone
 from meshd.reconnect import RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.vocabulary import F16, NodeId
 
-# Wait this long past the deadline, so that the entry node's own timeout error can arrive.
+# A forwarding node waits this long past a request's deadline, so that the serving node's own timeout error can arrive.
 DEADLINE_GRACE_S: Final = 0.25
-# This is the timeout for transferring a response's failover journal. It lets the largest journal cross a slow link.
+# Sending an interrupted response's recorded events (its journal) to the node that will resume it may take this long.
+# That is enough for the largest journal on a slow connection.
 JOURNAL_TIMEOUT_S: Final = 30.0
 # Only these headers are forwarded, because the entry node needs no others.
 _FORWARDED_HEADERS: Final = ("content-type", "accept", "x-request-id", "x-mesh-beat", TYPED_MODEL, AGENT_HEADER)
-# Older releases accept a narrower range of values for these parameters.
+# If a node rejects one of these parameters, the request is tried on other nodes, because older releases accept a
+# narrower range of values.
 _VERSION_DEPENDENT_PARAMETERS: Final = (*SUPPORTED_PARAMETERS, "max_completion_tokens", "logit_bias")
 
 
@@ -86,7 +88,7 @@ class ForwardedRequest(Payload, frozen=True):
     waited_ms: Annotated[int, Meta(ge=0, le=MAX_DEADLINE_MS)] = 0
     record: bool = False  # If true, the serving node may attach failover journal records to the response parts.
     resume: bool = False  # If true, the next message is a `Journal` to resume from.
-    progress: bool = False  # If true, the entry node may interleave `PrefillUpdate` messages.
+    progress: bool = False  # If true, the serving node may also send prefill progress (`PrefillUpdate` messages).
 
 
 class _Start(Payload, frozen=True):
@@ -215,7 +217,10 @@ def _lost_entries(directory: Directory, lost: Collection[NodeId]) -> list[Member
 
 
 def _note_failure(hope: ReconnectDeadline, entry: NodeId, error: MeshdError, *, heard_s: float) -> None:
-    """Record an entry node's failure. ``heard_s`` is how long the node stayed responsive during this attempt."""
+    """Record that the node serving a forwarded request has failed, and update how long to wait for it to reconnect.
+
+    ``heard_s`` is how long the node stayed responsive during this attempt.
+    """
     if isinstance(error, LinkLost):
         hope.lost(entry, trio.current_time(), anew=heard_s > SILENCE_TIMEOUT_S)
     else:
@@ -454,7 +459,8 @@ async def _answer(app: App, peer: NodeId, message: Message, stream: Stream, prom
                 stream.fail(known)
                 nursery.cancel_scope.cancel()
                 return
-            # Stop the replay, so that the error is not dropped as a part that the client already has.
+            # While a response is being resumed, the recorder drops output that the client already has. Detach it, so
+            # that it does not drop this error too.
             writer.recorder = None
             response = await _report_error(known, writer)
         if response is not None:

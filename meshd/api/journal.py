@@ -188,7 +188,10 @@ class Recorder:
 
 
 def finished_events(request: GenerationRequest) -> Events:
-    """Return the events of a request whose forced tokens already form a complete response."""
+    """Return the events for a request that has nothing left to generate.
+
+    That happens when it continues from earlier (``forced``) tokens that already form a complete response.
+    """
     started = Started(SessionId(uuid.uuid4().hex))
     return _Replay(deque([started, started.report(_reason(request))]), None, [], None)
 

@@ -273,7 +273,7 @@ async def _residual(tensor: Tensor, engine: Engine) -> _Rows:
     lead = tensor.shape[:-1]
     n = _counted(lead, engine, "hidden")
     wanted = residual_dtype(engine.info.dtype)
-    # The synthetic test model's U8 states are hashes, so floats cannot be converted to them.
+    # The synthetic test model uses hashes (U8 bytes) as its hidden states, so it does not accept float32 input.
     taken = list(dict.fromkeys((wanted, "F32"))) if wanted != "U8" else [wanted]
     if tensor.dtype not in taken:
         raise BadTensor(f"hidden must be {' or '.join(taken)}, not {tensor.dtype}", param="hidden")

@@ -21,15 +21,18 @@ from meshd.client.entries import Entries, NoEntry, NotMeshd, RequestFailed, docu
 from meshd.errors import MeshdError, NotReady, UnsupportedParameter
 from meshd.status.shapes import event_misfit
 
-# The client fails over after this much silence. A healthy entry node sends four heartbeats per second when asked.
+# The client switches to another node if a stream sends nothing for this long. A healthy node sends four heartbeats per
+# second.
 SILENCE_S: Final = 1.0
 PATIENCE_S: Final = 15.0  # The client gives up after this long without progress, which outlasts a brief network outage.
 # This is the timeout for connecting to a node.
 CONNECT_S: Final = 3.0
-# The silence timeout grows by this fraction for each lost node, because failover does not help if all nodes are slow.
+# Each time a node is lost, the client waits longer by this fraction before it abandons a silent node. If all nodes are
+# merely slow, switching between them does not help.
 LONGER: Final = 0.5
-AWAKE_S: Final = 1.0  # This is the timeout for a health check of another entry node.
-# Before giving up, the client retries the node with the most informative error if that error is older than this.
+AWAKE_S: Final = 1.0  # During failover, the other nodes get this long to respond to a health check.
+# When the client gives up, it reports the most informative error that it received. If that error is older than this,
+# the client first tries that node once more.
 FRESH_S: Final = 1.0
 LATE_S: Final = 0.5  # Wait this long past the deadline, so that the node's own timeout error can arrive.
 PAUSE_S: Final = 0.05  # Wait this long before retrying once all entry nodes have failed.
@@ -241,7 +244,10 @@ class Answer:
         self._go_elsewhere(problem, now)
 
     def _worked(self, problem: MeshdError) -> bool:
-        """Return whether the node ran for a long time before failing. That is progress, as a partial prefill is cached."""
+        """Return whether the node worked on the request for a long time before it failed.
+
+        That counts as progress even without new tokens, because a retry can reuse the cached part of the prefill.
+        """
         stalled = isinstance(problem, RequestFailed) and problem.http_status == _TOO_LATE
         return not stalled and self._alive - self._asked > self._patience.patience_s
 

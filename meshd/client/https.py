@@ -41,8 +41,8 @@ class HttpsNegotiator:
 
     def __init__(self, key: str | None, urls: Sequence[str] = ()) -> None:
         self._key = key
-        # Without an API key, the client cannot verify nodes. Only its failover URLs, and not the first URL, are then
-        # refused after a network change.
+        # Without an API key, the client cannot verify who is at an address after a network change. It then refuses the
+        # fallback URLs, but still allows the first URL.
         self._policy = KeyPolicy(urls if key else urls[1:])
         self._speaks_https: dict[bytes, bool] = {}
         self._proven: dict[bytes, ssl.SSLContext] = {}

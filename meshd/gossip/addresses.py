@@ -27,7 +27,8 @@ from meshd.vocabulary import Endpoint
 _NON_LAN_PREFIXES: Final = (
     *("tun", "tap", "utun", "ppp", "zt", "ipsec", "gre", "sit", "teredo", "isatap"),
     *("docker", "br-", "virbr", "cni", "flannel", "cali", "vmnet", "vboxnet", "lxcbr", "lxdbr", "podman"),
-    # macOS uses these for AirDrop and virtual machines. bridge0 is allowed, as it is a Thunderbolt cable.
+    # macOS uses these interfaces for AirDrop and virtual machines. bridge0 is not listed, because it is a real network
+    # over Thunderbolt.
     *("awdl", "llw", "bridge10"),
     *("rmnet", "ccmni", "v4-"),  # Android uses these for mobile data.
     # These are virtual adapters on Windows.

@@ -236,7 +236,7 @@ class GossipCore:
         return self._done(now)
 
     def checked(self, node_id: NodeId, ok: bool, now: float) -> list[Effect]:
-        """Handle the outcome of a `Check` over TCP."""
+        """Handle the result of checking over TCP whether a member is alive."""
         self._enter(now)
         record = self._room.records.get(node_id)
         if ok and record is not None:
@@ -407,7 +407,9 @@ class GossipCore:
         try:
             record = self._pushpull.learn(word, now)
         except BadDatagram:
-            return  # The member table counts forged statements. The rest of the datagram is still authentic.
+            # Skip only this invalid update, because the rest of the datagram is authentic. The member table has already
+            # counted any bad signature.
+            return
         if record is not None:
             if record.via == "gossip":
                 record.via = self._via(source, *record.endpoints())
@@ -440,7 +442,7 @@ class GossipCore:
         return self._dialer.candidates.via(endpoints) or "gossip"
 
     def _raise_suspicion(self, record: Record, now: float) -> None:
-        """Suspect a member that failed a probe, unless this node or the member's gateway may be at fault."""
+        """Mark a member that failed a liveness probe as suspect, unless the fault may lie with this node or with a relay."""
         is_excused = self._reach.may_blame_gateway(record, now)
         if not is_excused and self._room.guard.isolated_until(now, self._room.live_peers) is None:
             self._table.accuse(record, now)

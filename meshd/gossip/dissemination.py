@@ -44,7 +44,10 @@ class PushPull:
         self.elsewhere: tuple[Endpoint, ...] = ()
 
     def learn(self, word: SignedAdvert, now: float) -> Record | None:
-        """Merge a signed statement about a peer or this node, and return the peer's record, if any. Raises BadDatagram."""
+        """Merge a node's signed announcement that it is alive or has left.
+
+        Returns the node's membership record, if it has one. Raises BadDatagram.
+        """
         mine = self._room.statement
         if mine is not None and word.statement == mine.encoded:
             return None
@@ -122,7 +125,7 @@ class PushPull:
 
     def _take(self, message: ExchangeMessage, now: float) -> None:
         for word in message.words:
-            # An invalid statement is skipped, and the member table counts forgeries.
+            # Skip invalid membership announcements. The member table counts those with a bad signature.
             with contextlib.suppress(BadDatagram):
                 self.learn(word, now)
         for accusation in message.accusations:
@@ -185,13 +188,16 @@ class PushPull:
         )
 
 
-# An unknown statement digest triggers a PULL request for the advertisement, which is answered with a bounded number of
-# NEWS datagrams. For senders that are not yet members, only the address and time are kept, up to `MAX_UNKNOWN_SENDERS` of them. A
-# sender with an incompatible wire version is listed but gets no reply.
+# When a packet shows that this node lacks the sender's newest state, the node requests it with a PULL datagram, and
+# receives a bounded number of NEWS datagrams in reply. A sender with an incompatible protocol version is listed but
+# gets no reply.
+#
+# At most this many senders that are not yet members are tracked, each by its address and the time of its packet.
 
 MAX_UNKNOWN_SENDERS: Final = 256
 INCOMPATIBLE_TIMEOUT_S: Final = 30.0  # An incompatible node is considered gone after this long without a packet.
-_PULL_RETRY_PERIODS: Final = 0.25  # A PULL request is repeated only after this fraction of a protocol period.
+# A request for a member's advertisement is repeated only after this fraction of a SWIM protocol period.
+_PULL_RETRY_PERIODS: Final = 0.25
 # The reply to one PULL request consists of at most this many datagrams.
 _MAX_REPLY_DATAGRAMS: Final = 8
 
@@ -213,7 +219,7 @@ class AdvertRequests:
         self._again_s = _PULL_RETRY_PERIODS * room.settings.period_s
 
     def ask(self, record: Record, source: Endpoint, now: float) -> None:
-        """Request a member's newest statement and advertisement from ``source``."""
+        """Request a member's newest signed state and advertisement from the node at ``source``."""
         if now >= record.asked_at + self._again_s:
             record.asked_at = now
             self._room.send(Kind.PULL, source, now, wants=[record.node_id])
@@ -228,7 +234,7 @@ class AdvertRequests:
             )
 
     def give(self, wants: Iterable[NodeId], source: Endpoint, now: float) -> None:
-        """Send the requested statements and advertisements, batched into a bounded number of datagrams."""
+        """Send the signed state and advertisement of each member in ``wants``, in a bounded number of datagrams."""
         page: list[bytes] = []
         pages = 0
         for packed in [p for p in (self._packed_statement(node) for node in wants) if p is not None]:

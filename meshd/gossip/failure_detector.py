@@ -32,7 +32,8 @@ from meshd.vocabulary import Endpoint, NodeId
 
 # This node has at most this many indirect pings outstanding on behalf of other members.
 _MAX_RELAYS: Final = 256
-_VERIFIERS: Final = 3.0  # On average, this many members probe a new suspect immediately.
+# When a member becomes suspect, about this many other members ping it immediately to check the suspicion.
+_VERIFIERS: Final = 3.0
 
 
 @dataclass(slots=True)

@@ -13,7 +13,8 @@ from meshd.directory import Member
 from meshd.vocabulary import Endpoint, NodeId, NodeStatus
 
 _MAX_PUBLIC_ADDRESSES: Final = 8
-# This many following ports are tried if a router has mapped the preferred external port to another host.
+# If a router has already given the preferred external port to another host, this many subsequent port numbers are
+# tried.
 _FALLBACK_PORTS: Final = 3
 
 

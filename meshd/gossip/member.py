@@ -43,7 +43,11 @@ class Rank(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Belief:
-    """A member's merged SWIM state and its newest signed statement, which may predate a suspicion."""
+    """This node's view of a member's SWIM state.
+
+    It includes the member's newest signed announcement that it is alive or has left, which may be older than a
+    suspicion.
+    """
 
     epoch: int
     incarnation: int
@@ -96,8 +100,8 @@ def merge(a: Belief, b: Belief) -> Belief:
 def _newer(a: Statement | None, b: Statement | None) -> Statement | None:
     if a is None or b is None:
         return a or b
-    # Two statements share a version only if two devices share a key. Comparing the bytes breaks the tie
-    # deterministically.
+    # Two different announcements have the same version only if two devices share an identity key. Comparing their bytes
+    # makes every node choose the same one.
     return a if (a.version, a.encoded) >= (b.version, b.encoded) else b
 
 
@@ -198,7 +202,8 @@ class Record:
     trips_ms: tuple[float, ...] = ()  # These are the latest round-trip times to ``source``.
     far_ms: float = 0.0  # This is the minimum recent round-trip time if the member is at another site, and otherwise 0.
     surveyed: int = 0  # This counts the pings that `sites` has sent to measure latency.
-    tried_at: float = -1e9  # The addresses that rank above ``source`` were last pinged at this time.
+    # The member's preferred addresses, which rank above the one in use, were last pinged at this time.
+    tried_at: float = -1e9
     # This is True once the member has replied to a request since this node started, which shows that its datagrams are
     # not replays.
     answered: bool = False
@@ -223,8 +228,8 @@ class Record:
     health_at: float | None = None
     health_body: bytes = b""
     accusation_sent_at: float = -1e9  # The member was last notified at this time that it is suspected.
-    checked_at: float = -1e9  # `SuspectProber` last requested a TCP check at this time.
-    asked_at: float = -1e9  # The member's statement was last requested at this time.
+    checked_at: float = -1e9  # This node last checked at this time over TCP whether the suspected member is alive.
+    asked_at: float = -1e9  # This node last requested the member's signed state at this time.
     # This node last replied at this time to a second device that uses the member's identity key.
     doubled_at: float = -1e9
     conflict_due: float = -1e9  # A warning is logged at this time if two devices still use the member's key.
@@ -238,7 +243,7 @@ class Record:
 
     @property
     def beacon_only(self) -> bool:
-        """Whether the member counts as dead on the network, although its beacon is still heard."""
+        """Whether the member is unreachable over the network, although its beacons (over Bluetooth, for example) still arrive."""
         return self.sighted and self.belief.rank is Rank.DEAD
 
     def awaited(self, now: float) -> bool:
@@ -345,7 +350,8 @@ class Record:
 
         Loopback is excluded, because there a long round trip only means that the machine is busy.
         """
-        # Hysteresis needs a full window, since one burst of congestion could cover the first three samples.
+        # The lower threshold for an already remote member applies only once the sample window is full, because a single
+        # burst of congestion could have inflated the first three samples.
         confirmed = self.far_ms and len(self.trips_ms) == _RTT_WINDOW_SAMPLES
         long = min(self.trips_ms, default=0.0) >= (_LOCAL_RTT_MS if confirmed else REMOTE_RTT_MS)
         return long and not (self.source and self.source.is_loopback)
@@ -355,7 +361,10 @@ class Record:
         return len(self.trips_ms) >= (_MIN_REMOTE_RTT_SAMPLES if self.seems_far else 1)
 
     def take_blob(self, blob: bytes) -> bool:
-        """Store an encoded advertisement if it is valid and matches the newest statement. Return whether it was stored."""
+        """Store the member's encoded advertisement, and return whether it was accepted.
+
+        It must be valid, and match the hash in the member's newest signed announcement.
+        """
         statement = self.belief.statement
         if statement is None or short_hash(blob) != statement.advert_hash:
             return False
@@ -368,7 +377,7 @@ class Record:
 
     @property
     def wants_advert(self) -> bool:
-        """Whether this node lacks the advertisement that the member's newest statement refers to."""
+        """Whether this node still needs to fetch the member's newest advertisement, of which it knows only the hash."""
         statement = self.belief.statement
         return statement is None or self.blob is None or short_hash(self.blob) != statement.advert_hash
 

@@ -41,11 +41,12 @@ class MemberTable:
         self._joined = joined
         self._fell_silent = fell_silent
         self._on_suspected = accused
-        # Indexing records by encoded statement gives a fast path, since most gossip updates are duplicates.
+        # Records are also indexed by the bytes of their newest signed announcement. Most gossip updates are duplicates,
+        # which this index detects without decoding them.
         self._newest: dict[bytes, Record] = {}
-        self.forged = 0  # This counts the statements with an invalid signature.
+        self.forged = 0  # This counts the membership announcements that had an invalid signature.
 
-    # --- statements
+    # --- signed announcements that a member is alive or has left
 
     def learn_untrusted(self, word: SignedAdvert, now: float, *, via: str = "gossip") -> Record | None:
         """Verify and merge a member's signed state, which any peer may have relayed, and return its record.
@@ -178,7 +179,7 @@ class MemberTable:
     # --- beacons
 
     def sighted(self, record: Record, heard: bool, now: float) -> None:
-        """Record whether a member's beacons are received. Its tombstone timer starts only when they stop."""
+        """Record whether a member's out-of-band beacons still arrive. A dead member is not forgotten until they stop."""
         before, record.sighted = record.beacon_only, heard
         if record.beacon_only != before:
             self._room.timers.set(("forget", record.node_id), now + self._room.settings.tombstone_s)
@@ -247,8 +248,8 @@ class MemberTable:
                 self._joined(record, now)
         elif before.live:
             room.ring.remove(record.node_id)
-            # With no peers left, this node was probably isolated. It must not gossip its dead reports after it
-            # reconnects.
+            # If all peers appear dead, this node has probably lost its own network connection. It must not report them
+            # as dead once it reconnects.
             if not room.live_peers:
                 room.rumours.drop_label("dead")
             room.timers.set(("forget", record.node_id), now + room.settings.tombstone_s)
@@ -271,7 +272,7 @@ class MemberTable:
         self._time(record)
 
     def _hurry(self) -> None:
-        """Shorten running suspicions when too few members remain to confirm them."""
+        """Shorten the running suspicion timeouts when too few live members remain to confirm the suspicions."""
         for record in self._room.records.values():
             if record.suspicion is not None:
                 self._time(record)

@@ -42,7 +42,8 @@ class PathTracker:
                 self._relink(record, way)
                 linked |= {record.node_id} if way else set()
         for record in self._room.records.values() if linked else ():
-            # The member may have been suspected only because its gateway was down, so let it refute now.
+            # The member may have been suspected only because the node that relays its traffic was down. That relay is
+            # connected now, so give the member a chance to refute the suspicion.
             if record.gateway in linked:
                 self._refutation.tell(record, now)
 
@@ -85,7 +86,7 @@ class PathTracker:
                 self._room.send(Kind.PING, endpoint, now, receiver=record.node_id, riders=False)
 
     def may_blame_gateway(self, record: Record, now: float) -> bool:
-        """Record that a member failed to respond, and return whether its gateway may still be the cause."""
+        """Record that a member failed to respond, and return whether the cause may still be the node that relays its traffic."""
         if record.gateway is None or record.belief.rank is not Rank.ALIVE:
             return False
         record.missed_at = min(record.missed_at, now)

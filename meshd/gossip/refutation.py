@@ -17,9 +17,9 @@ from meshd.gossip.messages.statements import Sign, short_hash, sign_statement
 from meshd.gossip.state import Changed, Event, Exchange, GossipState
 from meshd.vocabulary import Advert, Endpoint
 
-# Only `LocalAdvert` increments this node's incarnation. Every change creates a new incarnation and signed statement.
-# Loading progress, which renews a claim on layers, is published at most every ``progress_s`` to avoid a gossip update
-# every second.
+# Only `LocalAdvert` increments this node's SWIM incarnation. Each change to the advertisement gets a new incarnation,
+# and is signed and gossiped. Changes in loading progress (which tell peers that the node is still loading its layers)
+# are therefore published at most once per ``progress_s``, instead of every second.
 
 
 class LocalAdvert:
@@ -70,12 +70,15 @@ class LocalAdvert:
         self._room.effects.append(Event("refute", self.advert.node_id, self.advert.name, {"accuser": accuser}))
 
     def outrank(self, epoch: int, incarnation: int, now: float) -> None:
-        """Supersede another statement with this node's id, made by a cloned device or before a restore from backup."""
+        """Publish a newer version of this node's state than the given one, so that peers discard the given one.
+
+        Such a version comes from a cloned device, or from before this node was restored from a backup.
+        """
         self.advert = replace(self.advert, epoch=epoch)
         self._raise(incarnation + 1, now)
 
     def leave(self, now: float) -> None:
-        """Publish the statement that this node has left."""
+        """Publish a signed announcement that this node has left the cluster."""
         if not self.left:
             self.left = True
             self._raise(self.advert.incarnation + 1, now)
@@ -139,12 +142,13 @@ class Refutation:
             self._room.send(Kind.NEWS, endpoint, now, first=[pack_suspicion(accusation)], riders=False)
 
     def answer(self, accusation: SuspicionReport, source: Endpoint, now: float) -> None:
-        """Reply to a suspicion of this node with its newest signed statement."""
+        """Refute a report that this node is suspect or dead, by replying with its newest signed state."""
         if self._local.left:
             return
         mine = self._local.advert
         if accusation.epoch > mine.epoch:
-            # The sender knows another instance with this node's key. Fetch its statement, to locate and supersede it.
+            # The sender knows of another process that uses this node's identity key. Fetch that process's signed state,
+            # in order to find its address and publish a newer version.
             self._room.send(Kind.PULL, source, now, wants=[mine.node_id])
             return
         if accusation.epoch == mine.epoch and accusation.incarnation >= mine.incarnation:

@@ -135,7 +135,8 @@ class SeedDialer:
         for endpoint in self._room.rng.sample(unmet, min(_MAX_PINGS_PER_ROUND, len(unmet))):
             self.greet(endpoint, now)
         recalled = {e for r in self._room.records.values() if r.awaited(now) for e in r.endpoints()}
-        # Members in a brief outage are skipped, because the pending dials would all connect at once when it ends.
+        # Do not dial members that seem to be in a brief network outage. The connection attempts would pile up, and all
+        # complete at once when the outage ends.
         undialled = [e for e in unmet if e not in recalled]
         if undialled and (alone or self._room.rng.random() < _DIAL_PROBABILITY):
             self._room.effects.append(Exchange(None, (self._room.rng.choice(undialled),)))
@@ -159,7 +160,7 @@ class SeedDialer:
             self._room.effects.append(Exchange(record.node_id, tuple(record.endpoints())))
 
     def greet(self, endpoint: Endpoint, now: float) -> None:
-        """Ping an address, attaching this node's statement and advertisement."""
+        """Ping an address, and attach this node's signed state and advertisement so that the receiver can add it as a member."""
         self._room.send(Kind.PING, endpoint, now, first=[self._room.packed_own_statement(advert=True)], riders=False)
 
 

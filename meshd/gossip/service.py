@@ -119,7 +119,8 @@ class GossipService:
         self._roster, self._log, self._links = roster, log, links
         self._options = options
         self.beacons = options.beacons
-        # The node replaces these two filters, to enforce `meshd remote off`.
+        # These two filters accept everything by default. The node replaces them to reject remote peers after `meshd
+        # remote off`.
         self.accepts_datagram: Callable[[NodeId, Endpoint], bool] = lambda _sender, _source: True
         self.may_send_to: Callable[[Endpoint], bool] = lambda _target: True
         self._transport = UdpTransport(sockets)
@@ -306,7 +307,9 @@ class GossipService:
 
     def _sighted(self, beacon: Beacon, lifetime_s: float) -> None:
         if self._bound.is_loopback and beacon.address and not beacon.address.is_loopback:
-            beacon = replace(beacon, address=None)  # A beacon must not make a loopback-only node dial another host.
+            # Ignore the address in the beacon, because a node that listens only on loopback must not connect to other
+            # hosts.
+            beacon = replace(beacon, address=None)
         self._perform(self._core.sighted(beacon, lifetime_s, trio.current_time()))
 
     async def _read(self, sock: UdpSocket) -> None:
@@ -343,7 +346,8 @@ class GossipService:
 
     async def _refresh(self) -> None:
         while True:
-            self._follow_links()  # This is repeated because a link may open before its member is known.
+            # Refresh the members' network paths here too, because a connection may open before gossip knows its peer.
+            self._follow_links()
             self._follow_black_holes()
             self._publish()
             await trio.sleep(_REFRESH_S)

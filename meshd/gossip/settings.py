@@ -31,7 +31,8 @@ class GossipSettings:
     ping_timeout_s: float = 0.5  # Indirect probes and the TCP check start after this timeout.
     ping_repeats_s: tuple[float, ...] = (0.0, 0.125, 0.25, 0.375)
     helpers: int = 3
-    # A probe fails this long after its first ping, plus one period per point of the local health score.
+    # A liveness probe fails this long after its first ping. A node that doubts its own health waits one more protocol
+    # period per point of its Lifeguard health score.
     verdict_s: float = 0.9
     # A member that was asked for an indirect ping sends a NACK if the target has not responded within this time.
     nack_after_s: float = 0.3
@@ -53,7 +54,8 @@ class GossipSettings:
     fanout: int = 3
     spread_s: float = 0.1  # This is the interval between gossip rounds while updates are queued.
     push_pull_s: float = 30.0
-    catch_up_s: float = 0.5  # A push-pull that found a difference is repeated after about this delay.
+    # If a full state sync with a peer found differences, another sync follows after about this delay.
+    catch_up_s: float = 0.5
     reconnect_s: float = 5.0
     tombstone_s: float = 900.0
     progress_s: float = 2.0  # Advertisements that differ only in loading progress are published at most this often.

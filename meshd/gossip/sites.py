@@ -38,7 +38,7 @@ class Sites:
         self.own = ""
 
     def notice(self, record: Record, now: float) -> None:
-        """Schedule latency measurements if this member's round-trip time or advertisement suggests a second site."""
+        """Schedule latency measurements if this member's round-trip time or advertisement suggests that some nodes are remote."""
         if record.seems_far or (record.advert is not None and record.advert.site) or self.own:
             self._room.timers.set_earlier(
                 ("survey", None), now + _SURVEY_INTERVAL_PERIODS * self._room.settings.period_s
@@ -66,7 +66,7 @@ class Sites:
         self.own = self._name()
 
     def answered(self, record: Record, seq: int, now: float) -> None:
-        """Handle an ack for either a latency measurement or a regular probe."""
+        """Handle the acknowledgement of a ping, which was sent either to measure latency or by the failure detector."""
         target, sent_at = self._pings.get(seq, (None, 0.0))
         if target == record.node_id:
             del self._pings[seq]

@@ -140,8 +140,8 @@ class LocalHealth:
 
 Key = tuple[NodeId, str]
 
-# Filling a datagram stops after this many updates did not fit. When half the room is suspect, thousands of updates of
-# similar size are queued.
+# The search for gossip updates to add to a datagram stops after this many did not fit. During a mass failure, thousands
+# of updates of similar size are queued, and trying them all would waste time.
 _MAX_SKIPPED_UPDATES: Final = 32
 
 
@@ -233,7 +233,10 @@ class IsolationGuard:
         return silent_s if self._suspicious(silent_s, live_peers) else 0.0
 
     def isolated_until(self, now: float, live_peers: int) -> float | None:
-        """Return when the grace period for the current isolation expires, or None if none is in effect."""
+        """Return until when no peer may be declared dead because this node itself seems to be offline.
+
+        The result is None if the node does not seem to be offline, or if that grace period is over.
+        """
         if not self._suspicious(now - self._heard_at, live_peers):
             return None
         until = self._heard_at + self._settings.isolation_s + self._settings.isolation_max_s
@@ -342,7 +345,8 @@ class GossipState:
         self.guard = IsolationGuard(settings, now)
         self.awareness = LocalHealth(settings.awareness_max, enabled=settings.lifeguard)
         self.effects: list[Effect] = []
-        self.statement: Statement | None = None  # This is the local node's newest signed statement.
+        # This is the local node's newest signed announcement that it is alive or has left.
+        self.statement: Statement | None = None
         self.blob = b""  # This is the local node's encoded advertisement.
         self.unaccused = 0  # This counts the peers that are alive and not suspect.
         self._health: tuple[bytes, float] | None = None
@@ -442,7 +446,7 @@ class GossipState:
     # --- sending
 
     def packed_own_statement(self, *, advert: bool) -> bytes:
-        """Return this node's newest signed statement, packed for gossip."""
+        """Return this node's newest signed membership state, encoded as a gossip update."""
         assert self.statement is not None  # noqa: S101 - the statement is signed at start-up
         return pack_statement(SignedAdvert(self.statement.encoded, self.blob if advert else None))
 

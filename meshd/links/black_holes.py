@@ -18,7 +18,7 @@ from meshd.vocabulary import NodeId
 
 SAFE_BYTES: Final = 1200  # A write up to this size fits IPv6's minimum MTU, so it says nothing about the path.
 FULL_SEGMENT_BYTES: Final = 1500  # A write of this size fills at least one Ethernet frame.
-# A path counts as a black hole after this many consecutive connections have stalled on it.
+# The path to a peer is assumed to drop large packets after this many consecutive connections have stalled on it.
 MIN_STALLS: Final = 3
 # A path also counts as a black hole if one write stays stalled for this many checks. Checks are counted instead of
 # seconds, so that a pause of this process does not count.

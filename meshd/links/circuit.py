@@ -22,7 +22,8 @@ from meshd.links.transport import Buffer, Transport
 # Streams whose kind starts with this prefix are handled by the connection pool itself.
 PREFIX: Final = "circuit."
 INCOMING: Final = "circuit.incoming"  # The gateway opens this kind of stream to the circuit's target.
-# This message asks a peer that accepts no inbound connections to dial the bulk connection itself.
+# This message asks a peer that accepts no inbound connections to open a second connection, for large transfers, from
+# its side.
 CALL_BACK: Final = "circuit.call_back"
 # Messages of this kind carry the relayed data.
 _BYTES: Final = "bytes"

@@ -20,7 +20,10 @@ class Cork(threading.local):
         self._flushes: dict[Callable[[], None], None] = {}  # The dict serves as an ordered set.
 
     def around(self, arrivals: Sized) -> AbstractContextManager[None]:
-        """Return the context in which to handle the events of one read. Flushes are deferred only for multiple events."""
+        """Return a context manager that batches the writes made while the received messages ``arrivals`` are handled.
+
+        Writes are batched only if more than one message has arrived.
+        """
         return self if len(arrivals) > 1 else nullcontext()
 
     def holds(self, flush: Callable[[], None]) -> bool:

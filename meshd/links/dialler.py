@@ -26,7 +26,10 @@ from meshd.links.settings import PoolSettings
 from meshd.vocabulary import Endpoint, NodeId
 
 DIRECT: Final = "direct"
-"""A third connection role, in addition to `MAIN` and `BULK`: a main connection that is not relayed."""
+"""The role to request for a peer's main connection when that connection must not be relayed by another node.
+
+The other connection roles are `MAIN`, and `BULK` for large transfers.
+"""
 
 _log = logging.getLogger(__name__)
 
@@ -216,8 +219,8 @@ class Dialler:
         if dial.done.is_set():
             return
         is_refused = bool(direct) and all(isinstance(attempt.error, PortClosed) for attempt in direct)
-        # The peer's process has probably exited. Report the failure now, so that failover does not wait for the
-        # gateways.
+        # A refused connection means that the peer's process has probably exited. Report that now, so that failover does
+        # not wait for the attempts to connect through relays.
         if is_refused and last is not None:
             dial.error = _failure(direct, node_id, 0.0)
             dial.done.set()
@@ -280,7 +283,7 @@ class Dialler:
         return await self._call_through(gateway, node_id, role, again=False)
 
     async def _request_dial_back(self, main: PeerLink) -> PeerLink:
-        """Ask the peer that dialled the main connection to dial the bulk connection too."""
+        """Ask the peer to open the connection for large transfers from its side, as it did for the ``main`` connection."""
         with await main.open(Message(CALL_BACK)) as stream:
             await stream.receive()
         link = self._pool.newest(main.peer, BULK)

@@ -35,14 +35,19 @@ from meshd.links.frame import (
 STREAM_WINDOW_BYTES: Final = 1 << 20
 """The initial credit of a stream in each direction. 1 MiB saturates 100 Mbit/s at round-trip times up to 80 ms."""
 SMALL_BYTES: Final = MAX_HEAD_BYTES + HEAD_COST_BYTES
-"""The size limit for high-priority frames. Every HEAD frame fits, so streams reach the peer in opening order."""
+"""Frames up to this size are sent with high priority.
+
+That includes every message header (HEAD frame), so the peer sees new streams in the order in which they were opened.
+"""
 # One bulk frame is sent after this many small frames, so that large transfers are not starved.
 BULK_EVERY: Final = 8
 MAX_QUEUE_DELAY_S: Final = 0.04
 """The maximum queueing delay that a download should cause for other traffic."""
-# A download may always have this much in flight, so that one frame can travel while the previous one's credit returns.
+# A download's flow-control window never shrinks below this size. It fits two data frames, so the sender can transmit
+# one while it waits for the other to be acknowledged.
 MIN_IN_FLIGHT_BYTES: Final = 2 * MAX_DATA_BYTES + SMALL_BYTES
 MAX_IN_FLIGHT_BYTES: Final = 2 * STREAM_WINDOW_BYTES
+# A download's throughput is measured over intervals of at least this length.
 _RATE_SAMPLE_INTERVAL_S: Final = 0.25
 
 

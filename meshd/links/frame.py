@@ -40,7 +40,10 @@ MAX_ARRAY: Final = 64
 MAX_STR_BYTES: Final = 256
 MAX_DEPTH: Final = 8
 HEAD_COST_BYTES: Final = 256
-"""The credit that a HEAD frame costs on top of its payload. It approximates the memory use of an empty message."""
+"""Flow control charges this many extra bytes for each message header (HEAD frame).
+
+The value approximates the memory that an empty message takes at the receiver.
+"""
 
 # Every frame starts with its payload length, its type and its stream id.
 _PREFIX: Final = struct.Struct(">IBI")

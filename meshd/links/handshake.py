@@ -92,7 +92,7 @@ def _context(protocol: int, shown: Path, authorities: str) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.options |= ssl.OP_NO_TICKET
-    # Python sets this option by default before version 3.11.4.
+    # Treat a connection that ends without a TLS close_notify as an error. Python before 3.11.4 ignores it by default.
     context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
     # Peers are identified by the hash of their public key, which is checked after the handshake.
     context.check_hostname = False
@@ -288,12 +288,15 @@ class EstablishedConnection:
 
     @property
     def has_lost_links(self) -> bool:
-        """Whether the peer has abandoned its earlier connections, which it could not report on those connections."""
+        """Whether the peer is reconnecting because its earlier connections to this node were lost or stalled."""
         return self.hello.get(_RECONNECT_FIELD) is True
 
     @property
     def takes_wide_frames(self) -> bool:
-        """Whether to send wide (oversized) frames. Main connections never use them, because they would delay tokens."""
+        """Whether this connection may carry DATA frames above the normal size limit.
+
+        Only the connection for large transfers may. On the main connection, such frames would delay generated tokens.
+        """
         return self.role == BULK and self.hello.get(_WIDE_FRAMES_FIELD) is True
 
 
@@ -327,7 +330,9 @@ class LinkHandshake:
         try:
             node_id = self._check(theirs, proven, None, source)
         except SameNodeId:
-            await greeting.answer(self._mine(MAIN))  # Reply anyway, so that both devices can detect a cloned disk.
+            # The peer has this node's id. Reply anyway, so that it too can detect that one device is a clone of the
+            # other.
+            await greeting.answer(self._mine(MAIN))
             raise
         except MeshdError as error:
             await greeting.refuse(error)

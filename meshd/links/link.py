@@ -48,6 +48,7 @@ from meshd.links.stream import PeerStream
 from meshd.links.transport import ClosedTransport, transport_of
 from meshd.vocabulary import NodeId
 
+# A connection remembers the send times of at most this many unanswered pings.
 MAX_TRACKED_PINGS: Final = 8
 
 
@@ -67,10 +68,11 @@ class LinkTiming:
     idle_silence_s: float = 30.0
 
 
-# A ping is allowed this many extra round trips: one for the ping itself, and the rest because TCP's two retransmission
-# timeouts grow with the round-trip time.
+# The time allowed for a ping's reply is extended by this many round-trip times. One covers the ping itself. The others
+# cover two TCP retransmissions, whose timeouts grow with the round-trip time.
 _PING_ALLOWANCE_RTTS: Final = 4
-_MAX_RTT_S: Final = 0.5  # A longer round-trip time indicates a stalled peer, not network latency.
+# Round-trip times are capped at this value, because a longer one indicates a stalled peer rather than network latency.
+_MAX_RTT_S: Final = 0.5
 
 
 class PeerLink:
@@ -90,7 +92,9 @@ class PeerLink:
         timing: LinkTiming | None = None,
     ) -> None:
         self.run_id = run_id  # This identifies the peer's process, so that a restart can be detected.
-        self.run_token = run_token  # See `meshd.links.handshake.EstablishedConnection.run_token`.
+        # The peer's process sends this same secret on all its connections to this node, which shows that they belong
+        # together.
+        self.run_token = run_token
         # The peer's process authenticated with these keys, on this or a later connection.
         self.mesh_keys: set[MeshKey] = set()
         self.way = way or LinkPath()
@@ -100,7 +104,8 @@ class PeerLink:
         self.when_stuck: Callable[[], None] = _nothing
         self.when_delivered: Callable[[LargeWrite], None] | None = None
         self.connected_at = trio.current_time()
-        # Calling `watch` on any of these connections to the peer applies to all of them.
+        # These are the main connections to this peer. Enabling fast failure detection (`watch`) on one enables it on
+        # all.
         self.siblings: Sequence[PeerLink] = (self,)
         self._peer = peer
         self._transport = transport_of(transport)
@@ -335,7 +340,8 @@ class PeerLink:
         self._nonce += 1
         self._sent_at[self._nonce] = trio.current_time()
         if len(self._sent_at) > MAX_TRACKED_PINGS:
-            # The oldest pings are kept, because `stuck` measures from the oldest one.
+            # Too many pings are unanswered. Forget a recent one rather than the oldest, from which the length of a
+            # stall is measured.
             del self._sent_at[self._nonce - 1]
         self.mux.ping(self._nonce)
         self.flush()

@@ -48,15 +48,19 @@ from meshd.links.interface import Message
 # body is allocated as data arrives, never from its declared size.
 
 HELD_BYTES: Final = STREAM_WINDOW_BYTES // 4
-"""The maximum flow-control credit that one unread message withholds from the sender.
+"""A received message that has not been read yet occupies at most this much of the stream's flow-control window.
 
-Less than half of the window can be waiting for a WINDOW frame, so at least a quarter remains, which fits the largest
-frame. A large message therefore cannot deadlock by exhausting the window before it can be read.
+Credit that has yet to be returned to the sender takes less than half of the window. At least a quarter therefore stays
+available, which fits the largest frame, so a large message cannot deadlock by filling the window before it is complete.
 """
 
 
 class Inbound(Struct, frozen=True):
-    """A received message. Reading it releases ``held_bytes`` of credit and ``reserved_bytes`` of the link's budget."""
+    """A received message that has not been read yet.
+
+    Until it is read, it occupies ``held_bytes`` of the stream's flow-control window, and ``reserved_bytes`` of the
+    connection's limit on unread data.
+    """
 
     message: Message
     held_bytes: int

@@ -305,7 +305,8 @@ class LinkPool:
 
     async def _welcome(self, stream: trio.SocketStream, host: str) -> None:
         if self.divert is not None and await self.divert(stream):
-            # The host is rate-limited because an attacker could replay the start of an invite handshake.
+            # The connection was for an invite. Rate-limit its host anyway, because an attacker could replay the start
+            # of such a handshake to waste CPU time.
             self._listener.throttle(host)
             return
         self._check_space()
@@ -462,7 +463,10 @@ class LinkPool:
         return link is not None and link.way.gateway is None
 
     async def _bulk(self, main: PeerLink) -> PeerLink:
-        """Return the bulk connection to the peer, dialling if needed. Fall back to a main connection if that fails."""
+        """Return the peer's separate connection for large transfers, opening it if needed.
+
+        If it cannot be opened, a main connection is returned instead.
+        """
         if self.newest(main.peer, BULK) is None:
             try:
                 await self._dialler.dial(main.peer, BULK, self._settings.bulk_wait_s)

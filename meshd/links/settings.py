@@ -18,7 +18,7 @@ class PoolSettings:
     retake_s: float = 1.0  # A relayed link retries the direct path at this interval, subject to backoff.
     retire_s: float = 600.0  # Streams on a relayed link have this long to finish once a direct link exists.
     fresh_wait_s: float = 0.25  # A caller waits this long for a stalled connection to be replaced.
-    # A bulk stream waits this long for the bulk connection before it falls back to the main connection.
+    # A large transfer waits this long for its dedicated connection before it falls back to the peer's main connection.
     bulk_wait_s: float = 1.0
     reauthenticate_s: float = 3.0  # A peer has this long to authenticate with another key after its key is dropped.
     max_links: int = 1024

@@ -18,10 +18,11 @@ import trio
 
 from meshd.system import socket_read, socket_write
 
-# This is the default socket read size. It is below the size at which malloc maps and unmaps memory for each allocation.
+# One socket read normally requests this many bytes. Much larger buffers would make malloc call mmap and munmap for
+# every read.
 READ_BYTES: Final = 64 << 10
-# This larger size is used after a read fills its buffer, because each wait for the socket costs as much as copying 200
-# KB.
+# After a socket read has filled its buffer, the next one requests this larger size. Fewer reads save CPU time, because
+# each wait for the socket costs as much as copying 200 KB.
 _BULK_READ_BYTES: Final = 8 * READ_BYTES
 RECORD_BYTES: Final = 16 << 10  # This is the maximum size of a TLS record, and therefore of one TLS read.
 Buffer = bytes | bytearray | memoryview

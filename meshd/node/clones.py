@@ -16,7 +16,8 @@ from meshd.eventlog import EventLog
 from meshd.links.identity.node_key import Identity
 from meshd.vocabulary import Endpoint, NodeId
 
-# Uptimes closer than this count as equal. The value exceeds handshake latency, but is less than a node's startup time.
+# Two cloned nodes count as started at the same time if their uptimes differ by less than this. The value is longer than
+# a handshake, but shorter than a node's startup.
 SIMULTANEOUS_START_S: Final = 0.5
 # /status reports an identity conflict for this long.
 WARNING_DURATION_S: Final = 300.0
@@ -47,7 +48,7 @@ class CloneWatch:
         self._logged: set[NodeId] = set()
 
     def check(self, directory: Directory) -> None:
-        """Log any member that has newly replaced a cloned identity."""
+        """Log each member that has just taken a new node id because a cloned device was using its old one."""
         for renewed in directory.members.values():
             former = renewed.advert.former
             kept = directory.get(former) if former is not None else None

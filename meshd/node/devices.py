@@ -28,8 +28,8 @@ from meshd.vocabulary import NodeId, NodeStatus
 
 COMMAND_TIMEOUT_S: Final = 5.0
 _REACHABLE_STATES: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
-# No commands are sent to nodes with this version. Several early releases report it, and the first of them would mistake
-# a command for an inference step.
+# Device commands are not sent to nodes that report this meshd version. Several early releases share the version number,
+# and the oldest of them would mistake a command for an inference request.
 _LEGACY_VERSION: Final = "0.1.0"
 
 OrderKind = Literal[DeviceAction, "block"]

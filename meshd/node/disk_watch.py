@@ -17,8 +17,8 @@ from meshd.system.full_disk import has_no_space
 # The disks are checked at this interval.
 POLL_S: Final = 2.0
 DISK_TIMEOUT_S: Final = 10.0
-# A change in free disk space is published only if it exceeds this fraction, because each update makes every node
-# recompute its forecasts.
+# A change in free disk space is sent to peers only if it exceeds this fraction, because each update makes every node
+# recompute which models the cluster could run.
 _MIN_RELATIVE_CHANGE: Final = 0.01
 
 

@@ -25,7 +25,7 @@ HTTP_PROBE_DELAY_S: Final = 1.0
 HTTP_PROBE_TIMEOUT_S: Final = 2.0
 JOIN_WARNING_DELAY_S: Final = 5.0
 DISCOVERY_WARNING_DELAY_S: Final = 15.0
-# Reading the response to that test stops after this many bytes.
+# When testing whether a --join address is an HTTP port, stop reading its response after this many bytes.
 MAX_BYTES: Final = 64 * 1024
 _FIREWALL_HINTS: Final = {
     "Darwin": " (macOS must allow it: System Settings > Privacy & Security > Local Network)",

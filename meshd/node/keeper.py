@@ -55,7 +55,8 @@ WORK_TIMEOUT_S: Final = 300.0  # Other requests get a long timeout, because an S
 LEASE_S: Final = 30.0  # A download stays locked against other devices for this long after its last request.
 # At most this many jobs may record models' reference outputs (qspecs) at the same time.
 _MAX_RECORDINGS: Final = 4
-# Hash verification accounts for this fraction of the progress of a job that records reference outputs.
+# A job that records a model's reference outputs first verifies the weights' hashes. That step counts for this fraction
+# of the job's reported progress.
 _HASH_PROGRESS_FRACTION: Final = 0.1
 # No storage requests are sent to nodes with this version. Several early releases report it, and the first of them would
 # mistake the requests for inference steps.
@@ -117,8 +118,8 @@ class KeeperService:
 
         async def tell(node: NodeId) -> None:
             with contextlib.suppress(MeshdError):
-                # This is best effort. Most peers have no such download, and a peer that misses the message keeps
-                # listing it.
+                # Errors are ignored. Most peers have no unfinished download of this model, and on a peer that misses
+                # the message, the download stays listed.
                 await self._pass_on(node, messages.DeleteDownload(name))
 
         for peer in self._roster.directory.peers:
@@ -256,7 +257,10 @@ class KeeperService:
         return Acknowledged()
 
     def _resume_with(self, digest: str, ranges: Sequence[LayerRange]) -> None:
-        """Save the longest of ``ranges`` as this node's previous layer range, so that layer assignment prefers it."""
+        """Make this node prefer the longest of the downloaded ``ranges`` when layers are next assigned.
+
+        The range is saved as if the node had served it before, because nodes prefer the layers that they last served.
+        """
         write_last_range(self._config.state, digest, LastRange(max(ranges, key=len), loaded=False))
 
     # --- recording ----------------------------------------------------------------------------------------------------

@@ -35,7 +35,8 @@ from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
 MAX_WEIGHT_BYTES: Final = 400 * MB
 _PROMPT_TOKENS: Final = 64
 _DECODE_TOKENS: Final = 8
-_CONCURRENT_SESSIONS: Final = 3  # The determinism check batches this many other sessions with the one that it compares.
+# The determinism check runs one request alone, then in a batch with this many other requests, and compares the outputs.
+_CONCURRENT_SESSIONS: Final = 3
 # The engine under test gets a KV cache of this size.
 _KV_BYTES: Final = 128 * MB
 _PLACEMENT_TIMEOUT_S: Final = 10.0  # This much time is reserved for the final step, which selects a device.

@@ -57,9 +57,10 @@ if TYPE_CHECKING:
 
 
 class ModelView:
-    """The API's view (`HostedModel`) of the model in ``slot``.
+    """Exposes one of this node's models to the HTTP API, by implementing `HostedModel`.
 
-    If there is no slot or the slot has no `ModelHost`, the view uses ``observer``, which serves no layers.
+    ``slot`` is the node's entry for the model. If it is missing or the model's services have not started, calls go to
+    ``observer``, a fallback that serves no layers.
     """
 
     def __init__(self, node: ThisNode, slot: Slot | None, observer: Observer, *, sticky: bool) -> None:
@@ -285,7 +286,7 @@ class ThisNode:
         return replace(health, copies_behind=sum(host.copies.behind for host in self._hosts))
 
     def _slots(self) -> Sequence[Slot | None]:
-        """Return the node's model slots, or ``[None]`` if it has no models."""
+        """Return one entry for each model on this node, or ``[None]`` if the node has no models."""
         return self._hosts.shown() or [None]
 
     def _judge(self, slot: Slot | None) -> ModelStatus:

@@ -27,6 +27,7 @@ def proof_headers(request: Request, access: Access) -> Headers:
 
 
 def _challenge(request: Request) -> str:
-    # HTTPS clients need no proof, and an attacker could relay a challenge through a public HTTPS proxy.
+    # The proof is sent only over plain HTTP. HTTPS clients do not need it, and an attacker could otherwise obtain one
+    # by relaying a client's challenge to a public HTTPS proxy.
     is_plain = not (request.certificate or request.is_from_https_proxy)
     return request.query.get("challenge", "") if is_plain and request.path == key_proof.ADDRESS_PATH else ""

@@ -47,7 +47,8 @@ if TYPE_CHECKING:
 
 # By default, an invite expires after this many seconds.
 DEFAULT_TTL_S: Final = 3600
-# Kernel compilation stops this long before an invite expires, so that the device can still redeem it.
+# Compiling compute kernels for a joining device times out this long before its invite expires, so that the device still
+# has time to redeem the invite.
 _REDEEM_MARGIN_S: Final = 20.0
 _DNS_TIMEOUT_S: Final = 3.0
 
@@ -249,7 +250,8 @@ class InviteApi:
             (ask_only and unreached, f"Not yet valid at {', '.join(unreached)}: no answer, or an older meshd."),
         )
         if self._keyless:
-            # This must follow the last await, because the restart does not wait for this request to finish.
+            # Request the restart only after the handler's last await, because the restart does not wait for this
+            # request to finish.
             self.restart.set()
         return json_response(
             {

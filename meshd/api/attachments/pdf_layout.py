@@ -147,7 +147,7 @@ def _columns(lines: Sequence[_Line]) -> Iterator[Sequence[_Line]]:
 
 
 def _overlap(row: _Line, line: _Line) -> bool:
-    """Return whether ``line`` overlaps a letter or digit in ``row``. Overlapping a form's blanks does not count."""
+    """Return whether ``line`` overlaps a letter or digit in ``row``. The underscores or dots of a form's blank do not count."""
     left = min(glyph.left for glyph in line)
     right = max(glyph.right for glyph in line)
     return any(glyph.text.isalnum() and left < (glyph.left + glyph.right) / 2 < right for glyph in row)

@@ -66,7 +66,8 @@ class RequestPictures:
             return word
         if self._vision is None and may_be_note:
             return notes.for_kind(picture.kind, picture.param)
-        # Assistant turns are computed one token at a time, which is not possible for an image.
+        # An assistant message cannot contain an image, because its tokens are computed one at a time, as in decoding,
+        # whereas an image's tokens must be computed together.
         why = _ASSISTANT_IMAGE_MESSAGE if role == "assistant" else _TOO_MANY
         if may_be_note:
             return notes.for_kind(picture.kind, picture.param, why)

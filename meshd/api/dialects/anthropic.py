@@ -168,7 +168,7 @@ def _result(block: Fields, notes: Notes) -> Json:
 def _tools(fields: Fields, notes: Notes) -> list[Json]:
     tools = []
     for tool in objects(fields, "tools"):
-        # Tool search is not needed, because deferred tools are already in the prompt.
+        # Skip the tool search tool. The model does not need it, because meshd puts all tool definitions in the prompt.
         if tool.text("type").startswith("tool_search_tool"):
             notes.name("tools.tool_search")
         else:
@@ -263,7 +263,8 @@ class MessageEncoder(ReplyEncoder):
 
 def _content(block: ReplyBlock) -> Json:
     if block.kind == "call":
-        # Malformed arguments must not look like empty arguments. The tool rejects this wrapper, so the model retries.
+        # If the model generated invalid JSON arguments, wrap the raw text in an object instead of sending empty
+        # arguments. The client's tool then rejects the call, and the model can retry.
         arguments = block.arguments()
         given = {"invalid_json": block.text} if arguments is None else arguments
         return {"type": "tool_use", "id": block.call_id, "name": block.name, "input": given}

@@ -58,8 +58,8 @@ async def answer(core: Handler, translation: Translation, request: Request, writ
     """Run a translated request and respond in the client's API format. ``core`` runs or forwards the request."""
     body, encoder, began = translation.body, translation.encoder, trio.current_time()
     ignored = ignored_headers(translation.ignored)
-    # A raw prompt may contain special tokens. It is tokenized first, because older releases escape them in a text
-    # completion.
+    # A raw prompt that may contain special tokens is sent as token ids. A node of an older release would treat special
+    # tokens in a string prompt as plain text.
     if "suffix" not in body and _MARKUP.search(body.get("prompt", "")):
         wanted = {"model": body.get("model"), "prompt": body["prompt"], "parse_special": True}
         tokens = await _tokenize(core, wanted, request, writer)

@@ -66,7 +66,8 @@ async def read_conversation(fields: Fields, owner: EntryModel, notes: Notes | No
     prompt = await chat_prompt(fields, owner, notes)
     form, think, grammar = template.tools or DESCRIBED, await _think_tags(owner.text, prompt), b""
     skips_thought = bool(use.forced or structure) and not _can_mask(think or (), owner)
-    # Reasoning is skipped, because the grammar would not let the model emit the closing reasoning tag.
+    # The model must respond without reasoning, because the output grammar would not let it emit the tag that ends the
+    # reasoning.
     if skips_thought:
         think = None
     if use.forced or structure:

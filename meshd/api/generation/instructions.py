@@ -28,8 +28,9 @@ AGENT_HEADER: Final = "x-mesh-agent"  # Agents started by `meshd launch` send th
 
 # A prompt with fewer tokens than this is not searched for cache breakpoints.
 _MIN_PROMPT_TOKENS: Final = 2 * FIRST_MARK
-# This text is appended where a conversation is truncated. No real message starts with it, so the truncated rendering
-# diverges from the real prompt at exactly that point.
+# To find the token position of a point in a conversation, the conversation is cut there, this text is appended, and the
+# result is tokenized. No real message starts with this text, so the tokens differ from the real prompt's from exactly
+# that point.
 _PROBE_SENTINEL: Final = "\N{REFERENCE MARK}\N{DAGGER}"
 # This pattern matches the context that coding agents insert into user messages. Only known tags match, because users
 # also wrap their own text in tags.
@@ -37,8 +38,8 @@ _CONTEXT: Final = re.compile(
     r"\s*+(?:# AGENTS\.md instructions[^\n]*+\s*+(?=<INSTRUCTIONS>))?"
     r"<(system-reminder|environment_context|user_instructions|(?<=\n<)INSTRUCTIONS)>"
 )
-# A cache breakpoint is placed before this heading. It starts the part of Claude Code's context that changes most often,
-# which may be longer than the range that the regular breakpoints cover.
+# The prefix cache gets a breakpoint before this heading in Claude Code's prompt. The git status that follows changes
+# often, and may be so long that the regular breakpoints near the end of the system prompt all fall inside it.
 _GIT_STATUS: Final = "gitStatus"
 _MAX_CONTEXT_BLOCKS: Final = 32  # At most this many blocks of agent-inserted context are recognised in one message.
 _EXAMPLES_END: Final = "I switched to a new code base."  # aider's few-shot examples end with this message and a reply.
@@ -88,7 +89,8 @@ async def find_instructions(fields: Fields, owner: EntryModel, prompt: Sequence[
     end = await shared([*before, _cut_off("user", context)])
     marks = system_prompt_marks(end)
     is_first_turn = all(message["role"] != "assistant" for message in messages[len(before) :])
-    # Only the first turn needs these cache breakpoints, because later turns inherit its checkpoints.
+    # These cache breakpoints are computed only for a conversation's first turn. Later turns reuse the cache entries
+    # that the first turn created.
     if is_first_turn and fields.get("tools"):
         for probe in _inner_probes(before, context):
             marks = with_marks(marks, min(end, await shared(probe)))

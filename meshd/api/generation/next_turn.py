@@ -16,13 +16,17 @@ from meshd.chain.transcript import BLOCK_TOKENS
 from meshd.inference.marks import marks_up_to
 from meshd.inference.schedule import Schedule, same_ids
 
-PREWARM_THRESHOLD_TOKENS: Final = 8  # Prewarming is skipped unless more than this many tokens are uncached.
+# The history for a chat's next turn is prefilled in advance only if more than this many of its tokens are not cached.
+PREWARM_THRESHOLD_TOKENS: Final = 8
 
 
 def prepare_next_turn(
     chain: Chain, fields: Fields, owner: EntryModel, answer: AnswerStream, message: Mapping[str, Any]
 ) -> None:
-    """Warm the prefix cache for a chat's next turn, if the response is cached and did not continue an earlier turn."""
+    """Prefill the conversation so far in the background, so that the chat's next request hits the prefix cache.
+
+    Nothing happens if the response was not cached, or if it continued an assistant message that the client had started.
+    """
     asked = answer.request
     if asked.sticky and asked.answers is not None and answer.report.route and not is_continued(fields):
         tokens = [*asked.forced, *(choice.token for choice in answer.choices)]

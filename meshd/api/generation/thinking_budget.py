@@ -22,8 +22,8 @@ from meshd.inference.text.detokenize import Detokenizer
 from meshd.inference.text.text import Text
 from meshd.inference.text.thoughts import ReasoningMarkers, ReasoningSplitter
 
-# Reasoning may exceed its budget by this many tokens to finish a partial tag, which is enough even at one byte per
-# token.
+# If the thinking budget runs out in the middle of a tag such as </think>, the model may generate up to this many more
+# tokens to finish the tag. That is enough even at one byte per token.
 _MAX_TAG_TOKENS: Final = 32
 
 

@@ -180,7 +180,8 @@ class Outgoing:
         while view:
             self._transport.write(view[:_WRITE_BYTES])
             view = view[_WRITE_BYTES:]
-            # The socket buffer is full. That is rare, because a token event fits in any socket buffer.
+            # Wait only if the socket did not accept all the data. That is rare when streaming, because each token's
+            # event is small.
             if self._transport.pending:
                 self._torn = bool(view)  # If the drain is cancelled, the remaining data is lost.
                 await self._drain()

@@ -212,7 +212,8 @@ class Access:
             return Caller(key.right, key.tenant, keyed=True)
         keyless, given = self._keyless(request), given_keys(request.headers)
         link_ended = key is None and any(each.startswith("mesh-ask-") for each in given)
-        # A guest with an expired key may look local behind a proxy that adds no headers.
+        # A caller with an expired guest key is treated as anonymous even if it looks local, because it may have come
+        # through a local proxy that adds no headers.
         if link_ended and keyless.right is Right.INFER:
             keyless = self._anonymous_caller(request)
         if keyless.right >= needs:

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-# A request waits this long for a connection slot. Stalled connections become evictable in a quarter of this time.
+# When the server is at its connection limit, a new request waits this long for a free slot. That is four times as long
+# as another connection must be stalled before it can be evicted.
 _SLOT_TIMEOUT_S = 1.0
 # A waiting request checks for a free connection slot at this interval.
 _POLL_S = 0.05

@@ -41,9 +41,11 @@ from meshd.models.presets import NO_PRESET, Preset
 from meshd.user_text import parse_keep_alive
 from meshd.vocabulary import ModelSpec
 
-# Token counts are estimated with this many characters per token, which is twice the ratio of typical text.
+# Text is assumed not to fit the context if it has more than this many characters per token of context length. Typical
+# text has half as many characters per token.
 _CHARS_PER_TOKEN = 8
-# PDF extraction stops at this many characters per context token, which overflows the context even for padded tables.
+# Text extraction from a PDF stops after this many characters per token of context length. More text could not fit the
+# context, even if it consisted of tables padded with spaces.
 _PDF_CHARS_PER_TOKEN = 16
 
 
@@ -64,7 +66,7 @@ class EntryModel:
 
 
 def owner(node: HostedModel, tenant: str = "") -> EntryModel | None:
-    """Return this node's tokenizer and model details, or None if it cannot currently act as an entry node."""
+    """Return the tokenizer and model details needed to run a request, or None if this node cannot accept requests now."""
     text, spec = node.text(), announced(node)
     if text is None or spec is None:
         return None

@@ -32,8 +32,8 @@ MAX_STOP_CHARS: Final = 1024
 PENALTIES: Final = ("presence_penalty", "frequency_penalty", "repetition_penalty")
 LLAMA_LAST_N: Final = 64  # This is the default ``repeat_last_n`` in llama-server and Ollama.
 THINKING_BUDGET: Final = "thinking_budget"  # `read_parameters` normalises all thinking budget aliases to this field.
-# This ``metadata`` value skips the chat template for a base model. It is not a separate parameter, because older nodes
-# would report that as ignored.
+# A request with this ``metadata`` value bypasses the chat template if the model is a base model. The marker is sent as
+# metadata because older nodes would report a new parameter to the client as ignored.
 PLAIN_IF_BASE: Final = {"meshd_translated_from": "/api/generate"}
 # This ``metadata`` value marks ``max_tokens`` as an API default, which the model's preset may override.
 DEFAULT_LIMIT: Final = {"meshd_max_tokens": "default"}
@@ -323,8 +323,8 @@ def read_parameters(fields: Fields, dialect: Dialect, template: TemplateFacts) -
         template = TemplateFacts()  # A raw prompt does not use the chat template.
     rows = list(_given(fields, dialect))
     refuse(fields, *(name for name, row, _ in rows if isinstance(row, _Refused)))
-    # A value with no effect is treated as absent. tool_choice is exempt, because all its values matter when there are
-    # tools.
+    # Remove parameters whose values have no effect. tool_choice is never removed, because each of its values has an
+    # effect when the request has tools.
     changes: dict[str, Any] = {name: None for name in OPENAI.reads - {"tool_choice"} if _is_harmless(fields, name)}
     variables = _asked_variables(fields, template)
     lost = [

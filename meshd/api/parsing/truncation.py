@@ -20,9 +20,11 @@ from meshd.inference.text.tool_formats import ChatMessage
 
 OLDEST_TURNS: Final = "messages.oldest"  # ``X-Mesh-Ignored`` reports dropped turns under this name.
 
-# Truncation points are computed within groups of this many turns, which bounds how much a request must tokenize.
+# To decide where to truncate a long conversation, its turns are divided into groups of this size. Only one group has to
+# be tokenized for that decision.
 _GROUP_TURNS: Final = 64
-# Each truncation step tries to drop at least this many turns, because every step causes one prefix cache miss.
+# A conversation that is too long loses at least this many old turns at a time, if possible. Each truncation changes the
+# start of the prompt and so causes a prefix cache miss.
 _STEP_TURNS: Final = 6
 
 

@@ -72,7 +72,8 @@ class RoomRoutes:
             raise ModelNotFound("that model is not served here", param="model") from None
         directory, facts, spec = self._lookup.view(digest)
         hive = hive_of(directory, facts, digest or room_digest(directory, spec), spec)
-        # An idle model counts as ready, because it only loads if the load balancer sends it a request.
+        # A model that loads on demand counts as ready. Otherwise a load balancer would never send the request that
+        # loads it.
         if not (hive.answers or hive.idle):
             gone = StageUnavailable(list(hive.missing)) if hive.missing else NotReady("this room has no model yet")
             gaps = [gap.json() for gap in hive.missing]

@@ -53,7 +53,9 @@ class BleChannel:
     """A `BeaconChannel` on the first powered adapter that can advertise."""
 
     name = "Bluetooth LE"
-    lifetime_s = 30.0  # An adapter may report each device only once per scan, and a scan lasts about 10 s.
+    # A received beacon stays valid for this long, because a Bluetooth adapter may report each device only once per
+    # scan, and a scan lasts about 10 s.
+    lifetime_s = 30.0
 
     _bus: DBusConnection
 
@@ -149,7 +151,8 @@ class BleChannel:
 
     def _reply(self, call: Message) -> Message:
         """Return the reply to a D-Bus call on our advertisement object. Raises LocalError if BlueZ withdraws it."""
-        # The intervals are milliseconds. The default of 1.28 s is longer than a beacon stays current.
+        # Advertise every 200 to 300 ms. The beacon changes every second, so the default interval of 1.28 s would skip
+        # some beacons.
         properties = {"Type": ("s", "broadcast"), "MinInterval": ("u", 200), "MaxInterval": ("u", 300), **self._data()}
         match _field(call, HeaderFields.member), *call.body:
             case "GetAll", _:

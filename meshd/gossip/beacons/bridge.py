@@ -25,7 +25,7 @@ POLL_S: Final = 0.2
 BACKLOG_BYTES: Final = 64 << 10  # At startup, this many bytes are read from the end of an existing file.
 
 if sys.platform == "win32":
-    _QUIETLY = 0  # Windows cannot open a device in non-blocking mode.
+    _QUIETLY = 0  # No extra `os.open` flags are used on Windows, which cannot open a device in non-blocking mode.
 else:
     _QUIETLY = os.O_NONBLOCK | os.O_NOCTTY
 # Input is read in chunks of this size. One holds about 200 beacons, and occupies the event loop for a few milliseconds.

@@ -43,8 +43,8 @@ _LOADER: Final = ";".join(
         *_RUN_INSTALLER,
     )
 )
-# This loader connects to all mesh addresses in parallel, and uses the first that presents the pinned certificate
-# (`bootstrap.pinned_context`).
+# This variant of the install one-liner connects to all of the inviting node's addresses in parallel, and downloads from
+# the first that presents the pinned TLS certificate (`bootstrap.pinned_context`).
 _PINNED_LOADER: Final = ";".join(
     (
         "import sys,io,ssl,socket,hashlib,zipfile,http.client as h,concurrent.futures as f",

@@ -40,8 +40,8 @@ from meshd.vocabulary import (
     is_node_name,
 )
 
-# This is the maximum size of an encoded advertisement. It leaves space in a datagram for the signed statement and the
-# header.
+# An encoded advertisement may have at most this size, so that it fits in one datagram together with the header and the
+# node's signed state.
 ADVERT_BYTES: Final = 820
 _MAX_UNIX_TIME: Final = (1 << 32) - 1
 MAX_ADDRESSES: Final = 16
@@ -150,7 +150,7 @@ class _Advert(Struct, omit_defaults=True):
     black_holes: Annotated[tuple[PackedId, ...], Meta(max_length=MAX_BLACK_HOLES)] = field(name="bh", default=())
 
 
-# These entries set only the fields of an offer.
+# The entries for a node's additional models reuse the `_Advert` struct, but set only its per-model fields.
 _ExtraOffers = Annotated[list[_Advert], Meta(max_length=MAX_MODELS - 1)]
 
 
@@ -208,14 +208,18 @@ def _pack_advert(advert: Advert, offers: int) -> bytes:
         black_holes=tuple(map(bytes.fromhex, advert.black_holes)),
     )
     packed = _conceal(packed, advert.offer)
-    # Packing a dict saves bytes, because a struct with this many fields always gets the long map header.
+    # The struct is converted to a dict to save bytes. msgspec gives a struct with this many fields the longer msgpack
+    # map header, even if most fields are omitted.
     while len(blob := pack(to_builtins(packed, builtin_types=(bytes,)))) > ADVERT_BYTES and len(addresses) > 1:
         addresses.pop()
     return blob
 
 
 def advert_untrusted(blob: bytes, node_id: NodeId, epoch: int, incarnation: int) -> Advert:
-    """Decode an advertisement, using the identity from its signed statement. Raises BadDatagram."""
+    """Decode a node's advertisement. Raises BadDatagram.
+
+    The node id, epoch and incarnation are passed in, because they are not part of the encoded advertisement.
+    """
     read = _reveal(unpack_capped(blob, _Advert, ADVERT_BYTES))
     if not is_node_name(read.name):
         raise BadDatagram(f"{read.name!r} is not a node name")

@@ -59,7 +59,7 @@ class Kind(IntEnum):
     NACK = 5  # The target did not acknowledge an indirect probe.
     NEWS = 6  # This carries only gossip updates.
     PULL = 7
-    BEAT = 8  # This is the window detector's heartbeat, which needs no reply.
+    BEAT = 8  # The heartbeat-based failure detector sends this message, which needs no reply.
 
 
 class Tag(IntEnum):
@@ -72,7 +72,10 @@ class Tag(IntEnum):
 
 
 class SignedAdvert(Struct, frozen=True, array_like=True):
-    """A node's signed but not yet verified statement, plus its advertisement if the sender considered that new."""
+    """A node's signed announcement that it is alive or has left, whose signature has not been verified yet.
+
+    The node's advertisement is attached if the sender considered it new.
+    """
 
     statement: Annotated[bytes, Meta(max_length=STATEMENT_BYTES)]
     advert: Annotated[bytes, Meta(max_length=ADVERT_BYTES)] | None = None
@@ -115,7 +118,7 @@ class Datagram:
 
 
 def pack_statement(word: SignedAdvert) -> bytes:
-    """Encode a signed statement and its optional advertisement as a gossip update."""
+    """Encode a node's signed membership state, and optionally its advertisement, as a gossip update."""
     body = [Tag.STATEMENT, word.statement] if word.advert is None else [Tag.STATEMENT, word.statement, word.advert]
     return pack(body)
 

@@ -20,7 +20,7 @@ from meshd.vocabulary import NodeId
 
 # Hashes of statements and advertisements are truncated to this length.
 HASH_BYTES: Final = 8
-# This is the maximum size of an encoded statement, including its signature.
+# A signed announcement that a node is alive or has left may have at most this size, including the signature.
 STATEMENT_BYTES: Final = 220
 
 Sign = Callable[[bytes], bytes]
@@ -49,7 +49,7 @@ class Statement:
 
     @property
     def version(self) -> tuple[int, int]:
-        """The ordering key of one node's statements."""
+        """The (epoch, incarnation) pair, which shows which of two announcements from the same node is newer."""
         return (self.epoch, self.incarnation)
 
 
@@ -68,7 +68,7 @@ class _Signed(Struct, array_like=True):
 
 
 class PackedVersion(Struct, array_like=True):
-    """The node id, epoch and incarnation that identify a statement on the wire."""
+    """The node id, restart count (epoch) and SWIM incarnation that identify a version of a member's state on the wire."""
 
     node: PackedId
     epoch: Count
@@ -81,7 +81,10 @@ class _StatementBody(PackedVersion):
 
 
 def statement_untrusted(encoded: bytes) -> tuple[Statement, bytes, bytes]:
-    """Decode a statement. Also returns its body and signature, which the caller must verify. Raises BadDatagram."""
+    """Decode a node's signed announcement that it is alive or has left.
+
+    The signed bytes and the signature are also returned, and the caller must verify them. Raises BadDatagram.
+    """
     signed = unpack_capped(encoded, _Signed, STATEMENT_BYTES)
     read = unpack_capped(signed.body, _StatementBody, STATEMENT_BYTES)
     node = NodeId(read.node.hex())

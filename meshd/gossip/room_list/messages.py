@@ -113,7 +113,8 @@ class ListRecord(Struct, frozen=True):
     room: _Word = ""  # This is the id of the mesh key of the node that made the change, or empty if unknown.
     # This is the version vector: the timestamp of each author's last change to this name.
     knew: Annotated[dict[_Word, Stamp], Meta(max_length=MAX_AUTHORS)] = {}
-    # These members must remove the deleted or replaced files. This is a snapshot of `ListTable.members`.
+    # These nodes must delete the model's old files. The value is a copy of `ListTable.members` from when the model was
+    # deleted or replaced.
     members: Members = {}
     # These concurrent changes lost the conflict resolution to this one.
     rivals: Annotated[tuple[ListRecord, ...], Meta(max_length=MAX_CONCURRENT_CHANGES)] = ()
@@ -143,8 +144,9 @@ class ListRecord(Struct, frozen=True):
     def orders(self) -> list[ListRecord]:
         """The changes in this record that instruct nodes to delete model files.
 
-        For a deleted model, these are its deletions. Otherwise it is this change, which may replace older files, unless
-        a concurrent change still refers to those files.
+        For a deleted model, the result holds all concurrent deletions. Otherwise it holds the record itself, which may
+        replace an earlier version of the model's files. It is empty if a concurrent change still uses that earlier
+        version.
         """
         if self.deleted:
             return [each for each in (self, *self.rivals) if each.model.files == self.model.files]

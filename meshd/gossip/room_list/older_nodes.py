@@ -17,7 +17,10 @@ from meshd.vocabulary import NodeId
 
 
 class SentState(Struct, frozen=True):
-    """The members and per-model version vectors that this node last sent to a node of an older release."""
+    """A snapshot of the model list as it was last sent to a peer that runs an older release.
+
+    It holds the nodes that shared the list, and each model's version vector.
+    """
 
     members: dict[str, int] = {}
     knew: dict[str, dict[str, int]] = {}
@@ -47,8 +50,8 @@ def _from_older(theirs: ListRecord, ours: ListRecord | None, heard: SentState, r
         return replace(ours, asked=theirs.asked, used=theirs.used)
     of_this_room = member_id(theirs.author) in heard.members
     is_news = ours is None or rank(theirs) > rank(ours)
-    # An edit to a listed model preserves ``since``. A different value therefore means that the sender left the room and
-    # returned with a list of its own.
+    # Editing a model's record never changes the time at which the model was added (``since``). A different time
+    # therefore means that the sender left the cluster and came back with an unrelated list.
     continues = theirs.since == ours.since if ours is not None and ours.listed else of_this_room
     if is_news and continues:
         return _completed(theirs, room, heard.knew.get(theirs.model.name, {}), heard.members)
@@ -81,7 +84,8 @@ def for_older(table: ListTable, peer: NodeId, report: NodeReport) -> tuple[ListR
         elif not record.deleted:
             shown.append(replace(plain, replaces=""))
         elif record.model.files in pulled:
-            # The higher timestamp also stops the peer from accepting the deletion from another older node.
+            # Send the model as unlisted rather than deleted, so that the peer keeps its files. The higher timestamp
+            # makes the peer ignore the deletion if another node forwards it.
             shown.append(replace(plain, listing=Listing.UNLISTED, replaces="", stamp=min(record.stamp + 1, MAX_STAMP)))
         else:
             shown.append(replace(plain, listing=Listing.UNLISTED, replaces=""))

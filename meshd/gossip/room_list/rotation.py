@@ -30,9 +30,10 @@ class KeyHistory(Struct):
             self.unproven = [*self.unproven, key][-MAX_KEY_IDS:]
 
     def compare(self, ours: Sequence[str], theirs: Collection[str], proven_there: Collection[str]) -> None:
-        """Mark mesh keys as verified, using evidence from a peer that knows members of this room.
+        """Update which mesh keys are known to belong to this cluster, after a sync with one of its members.
 
-        ``ours`` and ``theirs`` are the keys that the two nodes currently hold.
+        ``ours`` and ``theirs`` are the ids of the keys that this node and the peer currently hold. ``proven_there``
+        lists the keys that the peer has already verified.
         """
         shared = {key for key in ours if key in theirs}
         witnessed = set() if shared.isdisjoint(self.proven) else shared

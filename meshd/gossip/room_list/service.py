@@ -53,7 +53,8 @@ JOINED_FILE: Final = "room-joined"
 """The marker file by which `meshd join` tells the node that its new key belongs to another room."""
 # The service checks at this interval whether the model list needs to be saved or sent to peers.
 POLL_S: Final = 0.5
-# The last state sent is remembered for at most this many peers that run an older release.
+# For each peer that runs an older release, the node remembers which version of the model list it last sent. It does so
+# for at most this many peers.
 MAX_OLDER_NODES: Final = 64
 _LISTING_PHRASES: Final = {Listing.LISTED: "is on", Listing.UNLISTED: "is not on", Listing.DELETED: "is deleted from"}
 
@@ -67,7 +68,8 @@ class LocalListState(Struct):
     # These are the digests of the models last seen in the local store. They reveal downloads made while the daemon was
     # not running.
     digests: dict[str, str] = {}
-    # These are the `RegistryEntry` nonces from the same snapshot. Older releases do not save them.
+    # This maps each model in ``digests`` to the nonce of its `RegistryEntry` in the store. It is None in files that
+    # older releases saved.
     nonces: dict[str, str] | None = None
     pulled: dict[str, int] = {}  # This maps each stored model to its pull timestamp (`ListTable.note_pull`).
     # This maps each model that a user ran only on this node to a timestamp that orders those runs.
@@ -208,14 +210,16 @@ class ListService:
         self.heard: Signal[[]] = Signal()
         self.saver = Saver(log, "the model list")
         self._report = NodeReport()
-        self._reports: dict[NodeId, tuple[int, NodeReport]] = {}  # Each report is stored with its sender's epoch.
+        # Each peer's report is stored with the peer's restart count (epoch).
+        self._reports: dict[NodeId, tuple[int, NodeReport]] = {}
         try:
             saved = read(state)
         except StateError as error:
             log.emit("list", level="warning", text=f"{error.message}; taking it from the other nodes")
             saved = SavedList()
         self.own = saved.own
-        # After a join, a saved list without key ids predates the current keys.
+        # If the device has just joined another cluster, the saved list was written under its previous mesh keys, even
+        # if the file does not record their ids.
         has_joined = (state / JOINED_FILE).exists()
         self.table = _restore(saved, roster.self_id, _key_ids(None if has_joined else ring))
         self.table.merge_settings(with_kv_choices(saved.settings, saved.kv_types))
@@ -223,7 +227,8 @@ class ListService:
         if not self.own.key_history.proven:
             self.own.key_history.begin(self.table.keys[0])
         self.rekey(ring)
-        if self._has_joined():  # The device has joined another room, although the list has seen no change of keys.
+        # `meshd join` has moved the device to another cluster, although comparing the mesh keys did not reveal that.
+        if self._has_joined():
             self._move()
         # A node with an empty list does not need to write a file.
         self._saved = None if saved.records else self._to_save()
@@ -429,7 +434,9 @@ def _restore(saved: SavedList, self_id: NodeId, keys: tuple[str, ...]) -> ListTa
         table.merge(saved.records)
     elif saved == SavedList():
         table = ListTable(_new_author(), keys)
-    else:  # An older release saved this list, so peers know its author by node id.
+    else:
+        # An older release saved this list. Such releases mark their changes with the node id, so it remains the author
+        # id.
         table = ListTable(self_id, keys)
         older_nodes.migrate(table, saved.records)
         saved.own.told = {self_id: SentState.of(table)}

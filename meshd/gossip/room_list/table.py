@@ -262,7 +262,8 @@ def _merge_records(ours: ListRecord, theirs: ListRecord) -> ListRecord:
     """
     changes: dict[tuple[int, bytes], ListRecord] = {}
     for change in (ours, *ours.rivals, theirs, *theirs.rivals):
-        # Two copies of one change differ if an older node relayed one and dropped its newer fields.
+        # The same change may arrive in two forms, because a node of an older release drops unknown fields when it
+        # relays a change.
         twin = changes.get(rank(change), change)
         knew = merge_vectors(twin.knew, change.knew, most=MAX_AUTHORS)
         members = merge_vectors(twin.members, change.members, most=MAX_MEMBERS)

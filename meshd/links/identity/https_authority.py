@@ -166,7 +166,7 @@ def _address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
 
 
 def _authority_key(mesh_key: MeshKey) -> ec.EllipticCurvePrivateKey:
-    # 255 bits are always below the order of the curve.
+    # Dropping one bit of the 256-bit seed keeps the private key below the order of the P-256 curve, as it must be.
     return ec.derive_private_key((int.from_bytes(mesh_key.https_seed()) >> 1) + 1, ec.SECP256R1())
 
 

@@ -34,7 +34,7 @@ SECRET_BYTES: Final = 32
 CHECK_BYTES: Final = 4
 MAX_KEYS: Final = 3
 PREFIX: Final = "mesh-key-v1:"
-_LINE_CHARS: Final = 58  # This is the length of 36 bytes in unpadded base32.
+_LINE_CHARS: Final = 58  # A key's secret and checksum (36 bytes) take this many characters in unpadded base32.
 _PREFIX: Final = re.compile(re.escape(PREFIX), re.IGNORECASE)
 _COMMAND: Final = re.compile(r"\bmeshd\s+key\s+add\b", re.IGNORECASE)
 # Base32 padding and surrounding punctuation are stripped from a pasted key.

@@ -67,7 +67,7 @@ class NodeKey:
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The identity of one run of this device: its key, epoch and boot id."""
+    """The identity of this daemon process: the device's key, its restart count (epoch) and a random boot id."""
 
     key: NodeKey
     epoch: int
@@ -90,7 +90,10 @@ def begin_run(folder: StateFolder) -> Identity:
 
 
 def raise_epoch(folder: StateFolder, *, above: int = 0) -> int:
-    """Persist and return an epoch greater than both the stored epoch and `above`, the epoch that peers last saw."""
+    """Increase the node's restart count (epoch), save it and return it.
+
+    The new value exceeds both the stored one and `above`, which is the value that peers last saw.
+    """
     epoch = max(_stored_epoch(folder), above) + 1
     folder.write(EPOCH_FILE, f"{epoch}\n".encode())
     return epoch

@@ -33,8 +33,8 @@ RENEWAL_S: Final = 30 * 86400
 _MAX_CACHED_CERTIFICATES: Final = 32
 # This code already existed on this date, so an earlier system time must be wrong.
 _KNOWN_PAST: Final = datetime.datetime(2026, 12, 1, tzinfo=datetime.UTC)
-# The node warns if its clock is behind by more than this. With one more renewal period of lag, its new certificates
-# would already be expired.
+# The node warns if its clock is behind by more than this. If the clock were another `RENEWAL_S` behind, clients could
+# see the certificates that it issues as expired.
 _MAX_CLOCK_LAG_S: Final = https_authority.LEAF_DAYS * 86400 - 3 * RENEWAL_S
 
 _log = logging.getLogger(__name__)

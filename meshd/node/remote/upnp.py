@@ -42,7 +42,8 @@ from meshd.vocabulary import Endpoint
 # Port mappings are leased for this long. A short lease frees the port soon after this device fails, leaves or changes
 # its address.
 LEASE_S: Final = 120
-# The long lease is for routers that reject short leases or refuse to renew a lease before it expires.
+# Port mappings are leased for this longer time if the router rejects short leases, or refuses to renew a lease before
+# it expires.
 LONG_LEASE_S: Final = 3600
 # This many consecutive external ports, starting at the mesh port, are tried for a new mapping.
 _PORTS_TRIED: Final = 8

@@ -20,7 +20,8 @@ MIN_PRESSURE_S: Final = 1.4
 INITIAL_COOLDOWN_S: Final = 15.0
 MAX_COOLDOWN_S: Final = 240.0
 BACKOFF_WINDOW_S: Final = 120.0  # The cooldown doubles if pressure returns within this time after the node resumes.
-# One sample counts for at most this long, because usage during a pause or sleep is unknown.
+# The time between two usage samples counts as at most this long. A longer gap means that the process was paused or the
+# device slept, so the usage in between is unknown.
 MAX_SAMPLE_SPAN_S: Final = 1.0
 
 # The node yields when other programs use the first fraction of total CPU time, and resumes below the second. A busy

@@ -23,7 +23,8 @@ if sys.platform not in ("linux", "android"):
 
 # This matches the path of the meshd executable.
 _PROGRAM: Final = re.compile(r"(?:^|[/\\])meshd(?:\.exe)?$")
-# A new process is checked twice, because it has its parent's command line between fork and exec.
+# A new process's command line is read this many times to decide whether it belongs to meshd. Once is not enough,
+# because a process still shows its parent's command line between fork and exec.
 _COMMAND_LINE_CHECKS: Final = 2
 
 
