@@ -28,7 +28,7 @@ from meshd.models.sizes.offload import DeviceShare
 from meshd.planning.node_memory import NO_RESERVE, CopyReserve
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 
-MAX_TOP: Final = 20  # This is the most alternatives (top logprobs) that are returned for one token.
+MAX_TOP: Final = 20  # At most this many alternatives (top logprobs) are returned for one token.
 MAX_GRAMMAR_BYTES: Final = 512 << 10
 # A request may set a logit bias for at most this many tokens.
 MAX_BIASES: Final = 1024
@@ -138,10 +138,10 @@ class Run(Packed, frozen=True):
     answers: Answers = ()
     spans: Spans = ()
     guessed: Position = 0  # This many trailing positions hold draft tokens, including those from earlier runs.
-    # This many tokens of the text were skipped and are not in the KV cache, as happens with a draft model. The sampler
-    # adds them to each position.
+    # A draft model may skip part of a long text. This counts the skipped tokens, which the sampler adds to each KV
+    # cache position to get the position in the full text.
     left_out: Position = 0
-    # These are the ids of the draft tokens that the last stage verifies, one for each emitted row after the first.
+    # The last stage verifies these draft token ids against the tokens that it samples. There are ``emit - 1`` of them.
     window: tuple[TokenId, ...] = ()
     drafts: DraftCount = 0  # The model's draft head, if it is loaded, should propose at least this many tokens.
     # If there is a constraint, ``history`` holds only the response. These are the last ids of the prompt, to which the
@@ -155,7 +155,7 @@ class Run(Packed, frozen=True):
 
     @property
     def is_draft_only(self) -> bool:
-        """Whether this run has no rows and only asks the draft head to extend its last draft to ``drafts`` tokens."""
+        """Whether this run has no input tokens, and only asks the draft head to extend its last draft to ``drafts`` tokens."""
         return self.n == 0 < self.drafts
 
     @property
@@ -255,11 +255,12 @@ class Export(Packed, frozen=True):
 
 
 class ExportSnapshot(Packed, frozen=True):
-    """Asks for about ``most_bytes`` of the recurrent state of the layers ``part``, starting at ``layer``.
+    """Asks an engine to export a chunk of a session's recurrent state, for KV replication.
 
-    The first piece comes from the session's latest state up to ``position`` that includes no draft token. The session
-    keeps running, so later requests must name the position that the first reply returned. If ``layer`` is beyond
-    ``part``, only the position is returned.
+    The chunk covers the layers of ``part`` from ``layer`` onwards, and has about ``most_bytes`` bytes. The first chunk
+    comes from the latest state at or before ``position`` that includes no draft token. The session keeps running
+    meanwhile, so requests for further chunks must name the position that the first reply returned. If ``layer`` is
+    beyond ``part``, only the position is returned.
     """
 
     KIND = "export_snapshot"
@@ -273,10 +274,10 @@ class ExportSnapshot(Packed, frozen=True):
 
 
 class Exported(Packed, frozen=True):
-    """An exported piece of a session's KV cache, which ends before position ``end``.
+    """An exported chunk of a session's KV cache, which ends before position ``end``.
 
-    A piece of a snapshot ends before ``next_layer``. ``windowless`` means that the positions have left the sliding
-    window, so the piece omits the sliding-window layers.
+    Recurrent state is exported layer by layer, and ``next_layer`` is then the first layer of the next chunk. If
+    ``windowless`` is set, the chunk omits the sliding-window layers, because its tokens have already left the window.
     """
 
     KIND = "exported"
@@ -307,7 +308,10 @@ class BeginCopy(Packed, frozen=True):
 
 
 class MarkCopy(Packed, frozen=True):
-    """Asks a standby to retain a replicated KV cache's sliding windows and snapshots at the breakpoints ``marks``."""
+    """Asks a standby node to keep a replicated KV cache resumable at the cache breakpoints ``marks``.
+
+    The standby does so by retaining the sliding-window KV and the recurrent state at those positions.
+    """
 
     KIND = "mark_copy"
 
@@ -317,9 +321,9 @@ class MarkCopy(Packed, frozen=True):
 
 
 class StorePiece(Packed, frozen=True):
-    """Asks a standby to store a piece of a peer's KV.
+    """Asks a standby node to append a chunk to its replica of a peer's KV cache.
 
-    The piece must be of this session and these layers, and begin at ``start``.
+    The chunk must belong to this session and these layers, and begin at position ``start``.
     """
 
     KIND = "store"
@@ -333,8 +337,9 @@ class StorePiece(Packed, frozen=True):
 class Restore(Packed, frozen=True):
     """Asks an engine to restore a session from the replicated KV cache of the session ``source``.
 
-    The session has ``start`` final positions, and is extended towards ``end``. If ``running`` is set, the source is a
-    live session of this engine instead. If ``move`` is set too, its state is moved instead of copied.
+    The session keeps its first ``start`` tokens, and is extended towards position ``end``. If ``running`` is set, the
+    source is a live session of this engine instead. If ``move`` is set too, the source's state is moved instead of
+    copied.
     """
 
     KIND = "restore"
@@ -378,7 +383,10 @@ class PartnerPort(Packed, frozen=True):
 
 
 class Borrow(Packed, frozen=True):
-    """Asks an engine to share the matrix multiplications of ``layers`` with this partner instead of any earlier one."""
+    """Asks an engine to run ``layers`` with tensor parallelism, together with the partner at ``host`` and ``port``.
+
+    The new partner replaces any earlier one.
+    """
 
     KIND = "borrow"
 
@@ -417,19 +425,21 @@ class EngineInfo:
     # If set, a token's result is bit-identical in any batch (see `worker.calls.messages.Loaded`).
     row_exact: bool = False
     layout: str = ""  # This identifies the KV replication format. It is empty if the engine cannot replicate.
-    # This is the size of the recurrent state, which must be replicated in addition to the per-token KV.
+    # A session's recurrent state takes this many bytes, and must be replicated in addition to the per-token KV.
     snapshot_bytes: int = 0
     pairs: bool = False  # If set, the engine implements `Pairing` (tensor parallelism).
     pools: bool = False  # If set, the engine holds an embedding model and implements `pooling.Pooling`.
-    version: str = ""  # This is the version of the inference library.
+    version: str = ""  # The inference library (llama.cpp or torch) reports this version.
     build: str = ""  # This lists the features of this device that the inference library uses.
     kernels: str = ""  # This names the CPU kernels in use: one of meshd's sets, or llama.cpp's own.
-    kv_type: str = "f16"  # This is the data type in which the KV cache is stored.
+    kv_type: str = "f16"  # The KV cache stores its values in this data type.
     threads: int = 1  # The engine uses at most this many compute threads.
     kv_tokens: int = 0  # The KV budget holds this many tokens across all sessions. 0 means unknown.
     from_disk: bool = False  # If set, the weights stay on disk, and the timings include reading them.
-    needed: bool = False  # If set, the engine runs from disk and must stay awake (see `Engine.stand_by`).
-    # This is the device placement at load time. It is empty for an engine without a worker process.
+    # If set, this engine runs from disk and must not release its memory when idle (see `Engine.stand_by`).
+    needed: bool = False
+    # This records how the weights were spread over GPUs and RAM at load time. It is empty for an engine without a
+    # worker process.
     placement: tuple[DeviceShare, ...] = ()
 
     def prompt_row_s(self, layers: LayerRange) -> float:
@@ -519,17 +529,19 @@ class Engine(Protocol):
         ...
 
     async def open(self, opening: Opening) -> Reuse:
-        """Start a session from the prefix cache; return the number of cached positions, possibly 0.
+        """Start a session from the prefix cache, and return how much of its prompt was cached.
 
-        The last position never counts: its row must be computed to sample a token. A running session is unchanged.
+        The prompt's last token never counts as cached, because it must be computed to sample the next one. A session
+        that is already running is left unchanged.
         """
         ...
 
     def drop(self, session: SessionId, computed: Computed | None = None, *, moved: bool = False) -> None:
-        """Free all layer ranges of a finished session. This never blocks or fails.
+        """Free a finished session in all of its layer ranges. This never blocks or fails.
 
-        The ``computed`` tokens are cached, or else the prompt that was given to `open`. ``moved`` means that the state
-        was exported to another session, so the cached chat that this session continued is no longer active.
+        The prefix cache keeps the KV of the ``computed`` tokens or, without them, of the prompt that was given to
+        `open`. Set ``moved`` if the state has migrated to another session. The cached conversation is then no longer
+        treated as active on this engine.
         """
         ...
 
@@ -563,9 +575,9 @@ class Engine(Protocol):
         ...
 
     async def export(self, ask: Export | ExportSnapshot) -> Exported:
-        """Export a piece of a session's state. Raises NeedRows.
+        """Export a chunk of a session's KV cache or recurrent state. Raises NeedRows if the data is missing.
 
-        This method and the next five are called only if `EngineInfo.layout` is set.
+        The KV replication methods, from this one to `end_copy`, are called only if `EngineInfo.layout` is set.
         """
         ...
 
@@ -577,11 +589,11 @@ class Engine(Protocol):
         ...
 
     async def mark_copy(self, ask: MarkCopy) -> Marks:
-        """Add cache breakpoints to a replicated KV cache, and return those that have no snapshot yet."""
+        """Add cache breakpoints to a replicated KV cache, and return those whose recurrent state has not been received."""
         ...
 
     async def store(self, ask: StorePiece) -> int:
-        """Validate a piece, append it to its replicated KV cache, and return its end position. Raises BadTensor, Busy."""
+        """Validate a chunk, append it to its replicated KV cache, and return its end position. Raises BadTensor or Busy."""
         ...
 
     async def restore(self, ask: Restore) -> int:
@@ -630,7 +642,7 @@ class Pairing(Protocol):
         ...
 
     async def borrow(self, ask: Borrow) -> Borrowed:
-        """Connect to a partner. Raises EngineFailed for a link that is closed or too slow."""
+        """Connect to a tensor-parallel partner. Raises EngineFailed if the connection is closed or too slow."""
         ...
 
     async def borrowed(self) -> Borrowed:
@@ -642,9 +654,8 @@ class Pairing(Protocol):
         ...
 
 
-# --- the bound on logits ----------------------------------------------------------------------------------------------
-# The API and the worker both limit the logits per response. A row of logits is up to a hundred times as wide as its residual, so
-# a small request could otherwise exhaust a device's memory.
+# The API and the worker both limit the logits in one response to this size. A token's logits are up to a hundred times
+# as large as its hidden state, so a small request could otherwise exhaust a device's memory.
 
 MAX_LOGITS_BYTES: Final = 32 << 20
 _FLOAT_BYTES: Final = 4

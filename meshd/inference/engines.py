@@ -21,7 +21,8 @@ from meshd.inference.llama_engine.location import library_folder, unfinished_mar
 from meshd.models.dtypes import DTYPES
 from meshd.vocabulary import MB, ModelSpec
 
-_BASELINE_VOCAB_SIZE: Final = 49_152  # ``runtime_mb`` was measured with a vocabulary of this size.
+# Each engine's base memory use (`EngineKind.runtime_mb`) was measured with a vocabulary of this size.
+_BASELINE_VOCAB_SIZE: Final = 49_152
 # Each vocabulary entry adds this many bytes of memory use. The measured value covers two copies of the tokenizer, the
 # grammar mask table and a few rows of logits.
 _BYTES_PER_ID: Final = 1100
@@ -91,7 +92,8 @@ class EngineKind:
     # If set, the engine verifies the weights while loading. Otherwise the node verifies them first.
     checks_weights: bool = False
     spins: int = 0  # A waiting OpenMP thread spins this many times before it sleeps.
-    # A worker that runs from disk uses this much memory while awake. 0 means that the engine cannot run from disk.
+    # A worker that streams its weights from disk needs this much working memory while it is active. 0 means that the
+    # engine cannot run from disk.
     disk_working_mb: int = 0
 
     @property
@@ -128,8 +130,8 @@ ENGINES: Final[Mapping[str, EngineKind]] = {
         runtime_mb=100,
         packages=("llama_cpp",),
         extra="gguf",
-        # Threads synchronise after every operator. 5000 spins are no faster, and are three times slower when another
-        # program competes for the CPU.
+        # Threads wait for each other after every operator, so spinning briefly pays off. Raising the count to 5000
+        # gains nothing, and makes inference three times slower when another program competes for the CPU.
         spins=1000,
         disk_working_mb=80,
         gpus="meshd.inference.llama_engine.devices",

@@ -26,15 +26,16 @@ _OUT_OF_MEMORY: Final = re.compile(
 
 
 def gpus_in(output: str) -> list[Gpu]:
-    """Return the GPUs in the output of `EngineKind.gpus`. A driver may have printed lines of its own."""
+    """Parse the JSON list of GPUs in a GPU detection process's output, ignoring any lines that a driver printed."""
     found = re.search(r'^\[\{"name".*\}\]', output, re.MULTILINE)
     return [Gpu(**fields) for fields in json.loads(found[0])] if found else []
 
 
 def is_out_of_memory(reason: str) -> bool:
-    """Whether an error text is a GPU driver's report of running out of memory.
+    """Whether an error message is a GPU driver's report of running out of memory.
 
-    The same words with a question mark do not count: they are meshd's guess about the machine's memory.
+    The text "out of memory?" with a question mark does not match, because meshd itself writes that when it suspects a
+    lack of system RAM.
     """
     return _OUT_OF_MEMORY.search(reason) is not None
 
@@ -42,7 +43,7 @@ def is_out_of_memory(reason: str) -> bool:
 def cause_in(output: str, status: int) -> str:
     """Return the message that best explains why a process with this ``output`` exited with ``status``."""
     lines = [line.strip() for line in output.splitlines() if line.strip()]
-    # CUDA names the error first, and then the place where it happened.
+    # The first error line is the useful one, because CUDA prints the cause first and its location afterwards.
     errors = [line for line in lines if re.search(r"error: \S", line, re.IGNORECASE)]
     killed = status < 0 and -status != signal.SIGABRT  # Of all signals, only SIGABRT is preceded by an error message.
     if errors:

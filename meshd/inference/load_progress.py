@@ -20,7 +20,8 @@ _PHASE_RANGES: Final = {
 
 def overall(loading: Loading) -> float:
     """Return the completed fraction of the whole load."""
-    # A load reports this phase before it knows which files it must fetch.
+    # A load first reports "loading" at 0, before it knows which files to fetch. That must not count as a finished
+    # download.
     if loading.stage == "loading" and not loading.progress:
         return 0.0
     start, end = _PHASE_RANGES.get(loading.stage, (0.0, 0.0))

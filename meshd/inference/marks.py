@@ -17,7 +17,7 @@ from meshd.links.codec import Position
 MARK_GRID: Final = 64
 # A session has at most this many cache breakpoints.
 MAX_MARKS: Final = 8
-# This is the earliest position of a breakpoint, because a shorter prefix is cheap to prefill again.
+# No cache breakpoint is placed before this position, because a shorter prefix is cheap to prefill again.
 FIRST_MARK: Final = 256
 # A long system prompt gets this many extra breakpoints shortly before its end.
 _EXTRA_BREAKPOINTS: Final = 3
@@ -49,8 +49,8 @@ def marks_up_to(marks: Marks, end: int) -> Marks:
 def system_prompt_marks(end: int) -> Marks:
     """Return the cache breakpoints for a system prompt of ``end`` tokens: one at its end and a few before it.
 
-    Apps put variable text last, such as the date or the git status. System prompts of similar length get the same extra
-    breakpoints.
+    The earlier ones help because apps end their system prompts with text that changes, such as the date or the git
+    status. System prompts of similar length get the same earlier breakpoints.
     """
     step = MARK_GRID * int(_BREAKPOINT_SPACING * end / MARK_GRID)
     if not step:

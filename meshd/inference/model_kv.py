@@ -15,11 +15,12 @@ from meshd.models.sizes.kv_budget import kv_bytes_for, states_bytes
 from meshd.planning.node_memory import MIN_POOL_GROWTH, RESERVED_ROWS, WORKING_ROWS, KvGrant, KvUse, divide_kv
 from meshd.vocabulary import LayerRange, ModelSpec
 
+# While an engine runs from disk, the model's KV budget is redistributed at this interval.
 REBALANCE_INTERVAL_S: Final = 0.5
 _LOADING_RESERVE_DIVISOR: Final = 4  # A quarter of the KV budget stays free for an engine that is still loading.
 _GROWTH_MARGIN_TOKENS: Final = 256  # A conversation can grow by this many tokens before its memory is adjusted.
-# Memory is planned for a typical KV pool of this many tokens. A conversation of 2,000 tokens already grows a pool to
-# this size.
+# Memory estimates assume a KV cache of this many tokens. A conversation of 2,000 tokens already grows the cache to this
+# size.
 _TYPICAL_TOKENS: Final = 4096
 
 
@@ -91,7 +92,7 @@ class ModelKv:
 
     def _give(self, engine: Engine, grant: KvGrant, before: KvGrant | None) -> None:
         if before is None or before.kv_bytes != grant.kv_bytes:
-            # The node's advertisement includes its KV capacity, so it must be updated.
+            # Signal the change afterwards, because the node advertises its KV capacity to its peers.
             engine.resize_kv(grant.kv_bytes, then=self._served.changed.emit)
         if grant != replace(before or KvGrant(0), kv_bytes=grant.kv_bytes):
             engine.limit_caches(grant.space_bytes, grant.occupied_bytes, grant.reserve)

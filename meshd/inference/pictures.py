@@ -28,7 +28,8 @@ MAX_FILE_BYTES: Final = 32 << 20
 MAX_PICTURE_BYTES: Final = 60 << 20
 # An image tile may have at most this many tokens, so that it fits in one step with the text before it.
 MAX_TILE_ROWS: Final = 2048
-MAX_SPANS: Final = 256  # A prompt may have at most this many image spans, because the list is sent with every step.
+# A prompt may have at most this many image tiles, because their positions are sent with every step.
+MAX_SPANS: Final = 256
 
 
 class PictureSpan(Struct, frozen=True, array_like=True):
@@ -164,18 +165,18 @@ def _start(part: Tile | PictureSpan) -> int:
 
 
 def joined_at(spans: Spans, position: int) -> PictureSpan | None:
-    """Return the image span with bidirectional attention (``joined``) that contains ``position``, or None."""
+    """Return the image tile that contains ``position`` if it uses bidirectional attention (``joined``), or else None."""
     return next((span for span in spans if span.joined and span.start <= position < span.end), None)
 
 
 def cut_before(spans: Spans, position: int) -> int:
-    """Round ``position`` down so that it does not split an image span that must be computed in one pass."""
+    """Round ``position`` down so that it does not split an image tile that must be computed in one pass."""
     span = joined_at(spans, position)
     return span.start if span else position
 
 
 def cut_after(spans: Spans, position: int) -> int:
-    """Round ``position`` up so that it does not split an image span that must be computed in one pass."""
+    """Round ``position`` up so that it does not split an image tile that must be computed in one pass."""
     span = joined_at(spans, position - 1)
     return span.end if span else position
 

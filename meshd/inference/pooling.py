@@ -39,8 +39,8 @@ class TokenInput(Struct, frozen=True, array_like=True):
 class PoolInputs(Packed, frozen=True):
     """Asks an embedding model for the embedding or score of each input.
 
-    Tenants are served in turn. If ``probing`` is set, the result is instead the pooled hidden state before the model's
-    head, truncated or padded to the hidden size.
+    Tenants are served round-robin. ``probing`` is set when peers verify this node. The result is then the pooled hidden
+    state before the model's head, truncated or padded to the hidden size.
     """
 
     KIND = "embed.pool"

@@ -63,7 +63,8 @@ class Prefix:
         if old.tokens <= asked:
             reusable = old.tokens if old.tokens < self.block else old.tokens - old.tokens % self.block
             return self.shared(old) >= reusable
-        # This prefix may be the next turn of the same chat.
+        # A longer prompt replaces ``old`` if it is the next turn of the same chat, that is, if it begins with the old
+        # prompt.
         if self.schedule.prompt_len > asked and self.facts == old.facts:
             has_same_opening = any(start == asked for start, _ in self.schedule.answers)
             return same_ids(self.ids, old.ids) >= asked - (0 if has_same_opening else _REWRITTEN_TOKENS)

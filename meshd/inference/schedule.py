@@ -21,8 +21,8 @@ from meshd.links.codec import MAX_POSITION, Position
 
 # A token id is an int32 of this many bytes.
 ID_BYTES: Final = 4
-# A schedule lists at most this many earlier responses, because the list is sent with every step. Further responses are
-# prefilled like ordinary prompt text.
+# At most this many earlier responses in a prompt are computed with the decode kernels, because their positions are sent
+# with every step. Further responses are prefilled like ordinary prompt text.
 MAX_ANSWERS: Final = 512
 
 Answers = Annotated[tuple[tuple[Position, Position], ...], Meta(max_length=MAX_ANSWERS)]

@@ -33,28 +33,29 @@ class ServedModel:
     """
 
     local: LocalModel | None = None
-    text: Text | None = None  # This is the model's tokenizer.
+    text: Text | None = None  # This tokenizes and detokenizes text for the model.
     engine: Engine | None = None  # The engine is set only while it is able to run.
     stage: StageState = OBSERVER
     claim: Loading | None = None  # This node has announced to its peers that it will load these layers.
     changed: Signal[[]] = field(default_factory=Signal)
     copies: bool = False  # This enables KV replication (``--copies``).
     splits: bool = False  # If set, the node may run just some of a request's layers although it holds all of them.
-    projector: str = ""  # This is the hash of the vision projector in the model's folder, once it has been verified.
+    projector: str = ""  # This holds the SHA-256 of the model's vision projector, once the file has been verified.
     no_projector: str = ""  # This explains why the model's vision projector is missing on this node.
     # These are the verified spares (engines that run layers from disk), keyed by their generation number.
     spares: dict[int, Engine] = field(default_factory=dict)
     spares_coming: tuple[LayerRange, ...] = ()
     spare_disk: SpareDisk | None = None
-    # This explains why the node has no spare. ``stored`` lists the layer ranges on its disk (see `Offer`).
+    # ``no_spare`` explains why this node offers no fallback layers that run from disk (spares). ``stored`` lists the
+    # layer ranges on its disk.
     no_spare: str = ""
     stored: tuple[LayerRange, ...] = ()
     # If set, a user has allowed layers that do not fit in memory to run from disk as spares.
     may_overflow: bool = False
     # If set, the cluster once held the whole model in memory, but now has to run some layers from disk.
     has_lost_memory: bool = False
-    # This is the progress of the trial run that records a new model's reference outputs. ``no_trial`` gives the reason
-    # if this node cannot do that run (see `Offer`).
+    # ``trial`` tracks this node's progress in recording a new model's reference outputs. ``no_trial`` gives the reason
+    # if this node cannot record them.
     trial: float | None = None
     no_trial: str = ""
 
@@ -183,7 +184,8 @@ class ServedModel:
         if self.engine is None:
             return (offer,)
         info = self.engine.info
-        # On a GPU, running some of the loaded layers costs as much as running all of them.
+        # A GPU engine, which is never deterministic, does not offer to run only part of its layers. That would cost as
+        # much as running all of them.
         splits = self.splits and info.deterministic and info.layout
         return (
             replace(

@@ -26,7 +26,9 @@ INITIAL_BACKOFF_S: Final = 0.5
 MAX_BACKOFF_S: Final = 30.0
 # The reload backoff resets once an engine has run for this long.
 BACKOFF_RESET_S: Final = 60.0
+# The supervisor checks the engine's health at this interval.
 WATCHDOG_INTERVAL_S: Final = 0.1
+# An engine counts as crashed once a computation has made no progress for this long.
 HANG_TIMEOUT_S: Final = 120.0
 
 HandOver = Callable[[Engine, Engine | None], Awaitable[None]]

@@ -30,7 +30,7 @@ MAX_BATCH: Final = 32
 
 
 class _Pacer(WorkerCaller):
-    """Drives a `HashWorker` on trio's clock."""
+    """Runs the test model's in-process worker under trio, and sleeps for the simulated duration of each forward pass."""
 
     def __init__(self, worker: HashWorker) -> None:
         self._worker = worker
@@ -97,7 +97,7 @@ class _Pacer(WorkerCaller):
         self.pass_began = None
 
     async def _slept(self, seconds: float) -> bool:
-        """Sleep, and return False if it was woken early."""
+        """Sleep for ``seconds``, and return False if the sleep was interrupted."""
         with trio.CancelScope() as self._pause:
             await trio.sleep(seconds)
         return not self._pause.cancelled_caught

@@ -16,7 +16,7 @@ from typing import Final
 
 from meshd.inference.engine import Sampling
 
-# This is the lowest token id that the test model samples, the ASCII space.
+# The test model samples only printable ASCII characters, starting at this token id (the space).
 FIRST_ID: Final = 32
 RANKS: Final = 95  # There is one rank for each printable ASCII character.
 _LOGIT_STEP: Final = 0.125  # The logits of adjacent ranks differ by this much.

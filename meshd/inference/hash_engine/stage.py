@@ -34,8 +34,8 @@ _AFTER_IDS: Final = LayerRange(1, 2)
 class HashState:
     """One session's state in ``layers`` of the synthetic test model.
 
-    ``checkpoints`` holds snapshots of earlier positions, in order. ``undoable`` holds the snapshots at the draft tokens
-    and at the token before them.
+    ``checkpoints`` maps earlier positions to their saved recurrent states, in order. ``undoable`` holds the same for
+    each draft token and the token before the draft, so that a rejected draft token can be rolled back.
     """
 
     def __init__(self, stage: HashStage, layers: LayerRange) -> None:
@@ -203,7 +203,7 @@ class HashStage:
         return rows
 
     def embed(self, ids: list[bytes]) -> list[bytes]:
-        """Return the rows as they are, since `HashCodec` has embedded them."""
+        """Return the input unchanged, because `HashCodec` already embedded the token ids when it decoded them."""
         return ids
 
     def forward(self, layers: LayerRange, rows: list[bytes]) -> list[bytes]:

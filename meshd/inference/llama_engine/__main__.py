@@ -99,7 +99,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         disk=disk,
         progress=reading,
     )
-    # The stage was calibrated on an earlier load, and the daemon still has the results.
+    # Skip calibration if an earlier load of this stage has already chosen the decode batch size.
     if disk and disk.notes.answer_rows:
         stage.answer_rows = disk.notes.answer_rows
         calibration = Calibration(0.0, 0.0, [])

@@ -27,9 +27,10 @@ _ADDRESS, _INT, _INT64, _FLOAT = ctypes.c_void_p, ctypes.c_int, ctypes.c_int64, 
 _ARENA_BYTES: Final = 4 << 20
 # Each row of a sample tensor has this many values.
 _WIDTH: Final = 256
-# The sample input has this many rows. Each has its own position and 128 frequencies, so the sample covers thousands of
-# RoPE angles.
+# The test input for the arithmetic fingerprint has this many tokens. Each is rotated at 128 frequencies, so the test
+# covers thousands of RoPE angles.
 _ROWS: Final = 64
+# The fingerprint hashes the results of these ggml operators, and of matmuls with the weight types below.
 _SAMPLE_UNARY_OPS: Final = ("silu", "gelu", "sigmoid", "tanh", "exp", "softplus", "soft_max")
 _SAMPLE_WEIGHT_TYPES: Final = ("F16", "Q8_0", "Q4_K", "Q6_K")
 

@@ -44,7 +44,8 @@ from meshd.vocabulary import LayerRange, ModelSpec
 # The KV entries of at most this many recent prompt tokens are copied for the draft head, because more would delay the
 # first draft token.
 PROMPT_TOKENS: Final = 256
-# The KV cache is read this many tokens at a time. A read returns all layers, which is a megabyte per token.
+# The KV cache is read this many tokens at a time to bound memory use. A read returns all layers, and so takes a
+# megabyte per token.
 _READ_CHUNK_TOKENS: Final = 32
 # New KV entries are loaded into this extra sequence, and then moved to the request's sequence.
 _SCRATCH_SEQUENCE: Final = SESSIONS

@@ -33,8 +33,8 @@ def _import() -> Any:
     system = sys.platform
     if system != "android":
         return import_bound("llama_cpp", "LLAMA_CPP_LIB_PATH")
-    # The package's loader rejects the platform name "android", which Python reports since 3.13. Its dependencies are
-    # imported first, so that they see the real name.
+    # llama-cpp-python rejects the platform name "android", which Python reports since 3.13, so the name is temporarily
+    # changed to "linux". The package's dependencies are imported first, so that they see the real name.
     for dependency in ("ctypes", "multiprocessing", "uuid", "numpy", "jinja2", "diskcache"):
         importlib.import_module(dependency)
     vars(sys)["platform"] = "linux"

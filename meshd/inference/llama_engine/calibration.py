@@ -30,13 +30,14 @@ _TIMING_BUDGET_MS: Final = 300.0
 _TIMED_ROWS: Final = 5
 # Decode from disk is timed this many times, because another process's I/O may distort one measurement.
 _DISK_TIMINGS: Final = 2
-# A measurement of decode from disk starts no further step after this many seconds.
+# A measurement of decode speed from disk stops at the first token that ends after this many seconds.
 _DISK_TIMING_S: Final = 1.0
 # A GPU's prefill speed for long prompts is measured on a batch of this many tokens.
 _BULK_ROWS: Final = 512
 # If one prefill block takes longer than this, the large batch is not timed, because that could take half a minute.
 _SLOW_BLOCK_MS: Final = 3000.0
 _UNKNOWN_BUILD_MESSAGE: Final = "this build of llama.cpp has internals that meshd does not support"
+# Warnings about an unsupported llama.cpp build end with this advice.
 _REMEDY: Final = "`meshd install` installs the right one"
 
 
@@ -60,7 +61,8 @@ def calibrate(
     rows = _trial_rows(stage)
     speed = _measure_speed(stage, rows)
     if stage.gpu_model:
-        row_ms, block_ms = _measure_speed(stage, rows)  # The first run included kernel compilation.
+        # Measure again, because the first measurement included compiling the GPU kernels.
+        row_ms, block_ms = _measure_speed(stage, rows)
         speed = row_ms, _in_bulk(stage, rows, block_ms)
         inexact = f"on a GPU ({stage.gpu_model}) rounding depends on the batch: a failover may change tokens"
         return Calibration(*speed, [inexact, *_fallbacks(stage)])
@@ -118,10 +120,11 @@ def _measure_speed(stage: LlamaStage, rows: Array) -> tuple[float, float]:
 
 
 def _row_from_disk(stage: LlamaStage, rows: Array, missed_share: float) -> float:
-    """Measure the milliseconds per layer for one decode row whose weights are streamed from disk.
+    """Measure the milliseconds per layer to decode one token while the weights are streamed from disk.
 
-    The result is the mean over full passes, because read-ahead would hide much of the I/O of a short one. No weights
-    are cached yet, so the fraction that will be cached is charged only this thread's CPU time.
+    The result is the mean over passes through all layers, because read-ahead would hide much of the I/O of a shorter
+    pass. Every weight is read from disk during this measurement, but later only the fraction ``missed_share`` will be.
+    The result therefore blends the elapsed time, for that fraction, with this thread's CPU time for the rest.
     """
     state = stage.state(stage.layers)
     began = time.perf_counter()
@@ -158,8 +161,9 @@ def _choose_batch(stage: LlamaStage, rows: Array, passed: PassedChecks | None, d
         stage.answer_rows = known
     elif stage.limits_batches:
         _limit_batch(stage, rows, logits=False)
-        # Logits are tested separately, because the output head rounds its input and so hides differences in the layers.
-        # The test is not needed if the head multiplies its rows in groups.
+        # Repeat the batch-invariance test on the logits. That test alone would not be enough, because the output head
+        # rounds its input and so hides differences in the layers. It is skipped if meshd itself splits the head's
+        # matmul into batch-invariant groups.
         if stage.layers.end == stage.num_layers and not stage.pairs:
             _limit_batch(stage, rows, logits=True)
         if passed is not None:

@@ -119,7 +119,8 @@ def _load_gpu_backends() -> None:
     there.
     """
     load_backends()
-    # Without this, Windows misses the CUDA libraries next to the backend and prefers the system's HIP.
+    # Add llama.cpp's folder to the DLL search path. Otherwise Windows would not find the bundled CUDA libraries, and
+    # would prefer the system's HIP libraries to the bundled ones.
     if sys.platform == "win32":
         ctypes.windll.kernel32.SetDllDirectoryW(str(_libraries()))
     backend_call("load_all_from_path", None, os.fsencode(_libraries()))
@@ -156,7 +157,7 @@ def llama_may_have_gpus() -> bool:
 
 
 def backend_call(name: str, result: Any, *arguments: Any) -> Any:
-    """Call ``ggml_backend_NAME``."""
+    """Call the C function ``ggml_backend_<name>``, whose return value has the ctypes type ``result``."""
     # Both libraries are searched, because Windows does not resolve symbols through a library's dependencies.
     symbol = f"ggml_backend_{name}"
     function = getattr(shared_library("ggml"), symbol, None) or getattr(shared_library("ggml-base"), symbol)

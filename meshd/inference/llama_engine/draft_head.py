@@ -54,7 +54,8 @@ _MAX_DRAFT_TIME_GROWTH: Final = 1.1
 # An acceptance rate below this causes a warning, once `_MIN_VERIFIED_DRAFTS` draft tokens have been verified.
 _MIN_ACCEPTANCE_RATE: Final = 0.1
 _MIN_VERIFIED_DRAFTS: Final = 50
-_DENSE_SPEEDUP_TEXT: Final = "up to twice as fast"  # llama.cpp's users report this speedup for trained heads.
+# Warnings quote this speedup for a draft head on a dense model. It is what llama.cpp's users report.
+_DENSE_SPEEDUP_TEXT: Final = "up to twice as fast"
 # MoE models gain less, because each extra token reads different experts.
 _MOE_SPEEDUP_TEXT: Final = "up to a quarter faster"
 
@@ -63,9 +64,9 @@ _MOE_SPEEDUP_TEXT: Final = "up to a quarter faster"
 class HeadSession:
     """The draft head's state for one request.
 
-    The head's KV cache holds the positions ``[first, cached)``, and ``waiting`` has the unprocessed inputs for the
-    positions after them. ``guesses`` holds the current draft tokens. While those remain valid, the cache uses their KV
-    entries and the waiting inputs stay unprocessed. ``last_guess`` is the input for the next draft step.
+    The head's KV cache holds the positions ``[first, cached)``, and ``waiting`` queues the inputs for the positions
+    after them. ``guesses`` holds the current draft tokens. As long as those are accepted, drafting continues from their
+    KV entries and the queue is not processed. ``last_guess`` is the input for the next draft step.
     """
 
     sequence: int

@@ -43,7 +43,8 @@ from meshd.system import device
 
 # The llama.cpp context normally holds this many tokens. A longer input temporarily gets a larger context.
 _DEFAULT_CONTEXT_TOKENS: Final = 512
-# Inputs are batched up to this many tokens, because llama.cpp pads a pass's keys to a multiple of it.
+# Inputs are batched up to this many tokens, because llama.cpp pads the attention keys to a multiple of this length
+# anyway.
 _MAX_BATCH_TOKENS: Final = 256
 _MAX_BATCH_INPUTS: Final = 32
 # The model's speed is measured at start-up on an input of this many tokens.
@@ -53,6 +54,7 @@ _TIMED_TOKENS: Final = 64
 _FLOAT_NOISE, _QUANTISED_NOISE = 0.015, 0.075
 # A layer norm after pooling uses this epsilon. A reranker uses the epsilon from its metadata instead.
 _MODULE_EPSILON: Final = 1e-5
+# This GGUF tensor holds MPNet's relative attention bias.
 _RELATIVE_BIAS: Final = "attn_rel_b.weight"
 # Tensors with these name prefixes are handled in numpy and not passed to llama.cpp.
 _NUMPY_TENSOR_PREFIXES: Final = ("cls.", "dense_", _RELATIVE_BIAS)
@@ -192,7 +194,7 @@ class LlamaEmbedder:
             weight, bias = self._outside[f"{name}.weight"], self._outside.get(f"{name}.bias", 0.0)
             if step == "norm":
                 row = (row - row.mean()) / np.sqrt(row.var() + self._epsilon) * weight + bias
-            else:  # einsum starts no threads that would compete with llama.cpp's.
+            else:  # einsum is used instead of a BLAS matmul, whose threads would compete with llama.cpp's.
                 row = _ACTIVATIONS[step](np.einsum("ij,j", np.atleast_2d(weight), row) + bias)
         row = row[: self._spec.dimensions]  # This truncates an embedding, or selects a classifier's first label.
         if len(row) != self._spec.dimensions:

@@ -191,7 +191,7 @@ class ThreadPool:
 
 
 class CpuBackend:
-    """Computes graphs on the CPU. One thread uses it at a time."""
+    """A wrapper around ggml's CPU backend, which computes graphs. It is not thread-safe."""
 
     def __init__(self, threads: int) -> None:
         self._handle = _ADDRESS(backend_call("init_by_type", _ADDRESS, _CPU, None))
@@ -200,7 +200,8 @@ class CpuBackend:
         self._set_threads = _cpu_function("backend_set_n_threads", None, _ADDRESS, ctypes.c_int)
         self._set_abort = _cpu_function("backend_set_abort_callback", None, _ADDRESS, _ADDRESS, _ADDRESS)
         self._compute = function("backend_graph_compute", ctypes.c_int, _ADDRESS, _ADDRESS)
-        self._abort: object = None  # This is the current abort callback.
+        # This reference keeps the current abort callback alive while ggml holds its address.
+        self._abort: object = None
         self.use_threads(threads)
 
     def use_threads(self, threads: int) -> None:

@@ -27,7 +27,7 @@ from meshd.inference.llama_engine.weights.slices import GgufSlice
 SESSIONS: Final = 8
 CELLS: Final = 1024  # Each session gets this many cells in the draft head's KV cache.
 MAX_PENDING_ROWS: Final = 32  # At most this many input rows are queued while no draft tokens are requested.
-_NEXT_HIDDEN: Final = b"h_nextn"  # This is llama.cpp's name for the hidden state that feeds the next draft step.
+_NEXT_HIDDEN: Final = b"h_nextn"  # llama.cpp gives this name to the hidden state that feeds the next draft step.
 
 HeadRow = tuple[int, Array]
 """A token and the hidden state that it was sampled from."""

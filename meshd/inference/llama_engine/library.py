@@ -55,11 +55,13 @@ VERSION: Final = str(lib.__version__)
 
 _ADDRESS = ctypes.c_void_p
 _U8 = ctypes.POINTER(ctypes.c_uint8)
+# This value is larger than any token position or KV cell count.
 _UNLIMITED: Final = 1 << 30
 # This maps the return codes of ``llama_process`` that indicate a GPU failure to their explanations.
 _GPU_FAILURES: Final = {-2: "it is out of memory", -3: "its graph failed"}
 _UNMAPPED: Final = 0  # This ``llama_load_mode`` value disables mmap.
-_NO_CELLS: Final = struct.pack("<2I", 1, 0)  # This is a serialised KV cache with one stream and no cells.
+# llama.cpp serialises an empty KV cache (one stream, no cells) as these bytes.
+_NO_CELLS: Final = struct.pack("<2I", 1, 0)
 # This serialised KV cache is invalid on purpose. Restoring it makes llama.cpp clear a sequence.
 _TOO_MANY_CELLS: Final = struct.pack("<2I", 1, _UNLIMITED)
 
@@ -90,7 +92,8 @@ def dequantize(data: bytes, kind: IntEnum) -> Array:
     """Dequantise blocks to float32. Matches the ``gguf`` package, but is several times as fast."""
     values, size = BLOCKS[kind]
     traits = _traits(int(kind))
-    # Either the struct layout differs in this llama.cpp version, or the type has no dequantiser.
+    # Fall back to the slower Python dequantiser if this llama.cpp version has another struct layout, or cannot
+    # dequantise the type.
     if (traits.values, traits.size) != (values, size) or not traits.to_float:
         return gguf.quants.dequantize(np.frombuffer(data, np.uint8), kind).astype(np.float32)
     out: Array = np.empty(len(data) // size * values, np.float32)
@@ -101,7 +104,8 @@ def dequantize(data: bytes, kind: IntEnum) -> Array:
 @functools.cache
 def start() -> None:
     """Initialise llama.cpp, once per process."""
-    # With this variable set, the node would misread q8 KV caches replicated from its peers.
+    # This variable would disable the rotation of q8 KV entries. The node would then misread the rotated entries that
+    # its peers replicate to it.
     os.environ.pop("LLAMA_ATTN_ROT_DISABLE", None)
     lib.llama_log_set(LOG_CALLBACK, None)
     load_backends()
@@ -182,7 +186,8 @@ class Model:
         self.gpu_model = " + ".join(gpu.model for gpu, _ in found.values())
         self.uses_gpu = split.gpu_blocks != 0
         self._uses_card = self.uses_gpu and not any(gpu.integrated for gpu, _ in found.values())
-        # Always pass a list: by default a GPU build runs prefill on the GPU even if the weights are not there.
+        # Always pass a device list, even an empty one. Without it, a GPU build runs prefill on the GPU although the
+        # weights are in RAM.
         self._devices = (_ADDRESS * (len(found) + 1))(*(handle for _, handle in found.values()))
         options.devices = ctypes.addressof(self._devices)
         options.n_gpu_layers = split.gpu_blocks
@@ -319,7 +324,8 @@ class Context:
         options.flash_attn_type = flash_attention(kv_type, model)
         options.type_k = options.type_v = kv_type
         options.kv_unified = True
-        # A ring buffer shared by several sessions would not keep their cells in order.
+        # With several sessions, use a full-size sliding-window cache. A shared ring buffer would reorder their KV
+        # cells, which changes the rounding.
         options.swa_full = windows is None and sessions > 1
         # Keep a reference to the callback: llama.cpp holds only its address.
         options.cb_eval = self._callback = lib.ggml_backend_sched_eval_callback(self._evaluator.see)
@@ -330,7 +336,8 @@ class Context:
         if not self._handle:
             raise MemoryError(f"no memory for the KV cache of {cells} tokens")
         if runner and (logits := ctypes.cast(lib.llama_get_logits(self._handle), _ADDRESS).value):
-            # llama.cpp has zero-filled one row of logits per session, which the runner never reads.
+            # Release the logits buffer that llama.cpp has zero-filled. It is unused when meshd computes the graph
+            # itself.
             system.discard_pages(logits, 4 * model.vocabulary * sessions)
         self._thread_pool = ThreadPool()
         self.use_threads(threads)
@@ -343,7 +350,8 @@ class Context:
     def use_threads(self, threads: int) -> None:
         """Set the thread count. This has no effect on a context with a ``backend``."""
         if self._runner is None:
-            # A persistent pool matters with a GPU, because each layer's experts in RAM run as a separate CPU graph.
+            # Reuse one thread pool, because with GPU offload the experts in RAM run as a separate CPU graph for every
+            # layer.
             pool = _ADDRESS(self._thread_pool.of(threads))
             shared_library("llama").llama_attach_threadpool(_ADDRESS(self._handle), pool, pool)
             lib.llama_set_n_threads(self._handle, threads, threads)

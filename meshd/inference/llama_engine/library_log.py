@@ -10,7 +10,7 @@ from typing import Final
 
 from meshd.inference.gpu_trial import is_out_of_memory
 
-_ERROR: Final = 4  # This is a value of ``ggml_log_level``.
+_ERROR: Final = 4  # llama.cpp logs errors with this ``ggml_log_level`` value.
 # At most this many recent log lines, and this many errors per GPU operation, are kept.
 _KEPT_LINES: Final = 8
 

@@ -30,9 +30,9 @@ def engines_folder() -> Path:
 
 
 def engines_folders() -> list[Path]:
-    """Return the folders to search for engine files: `engines_folder`, then the base installation's.
+    """Return the folders to search for engine files: `engines_folder`, then those of all site-packages on the path.
 
-    The two differ under an overlay (`meshd.install.overlay`).
+    They differ if this meshd was installed as an overlay on top of another installation (`meshd.install.overlay`).
     """
     return [engines_folder(), *(Path(path, FOLDER) for path in sys.path if path.endswith("site-packages"))]
 

@@ -37,7 +37,7 @@ from meshd.models.gguf.writer import Part, write_gguf
 # take minutes on a CPU.
 _MAX_IMAGE_TOKENS: Final = 1024
 _BYTE_TOKENS: Final = 256  # The placeholder vocabulary starts with one token per byte value.
-# This is mtmd's type code for an input chunk that holds text instead of an image.
+# llama.cpp's multimodal library (mtmd) uses this type code for an input chunk that holds text.
 _TEXT_CHUNK: Final = 0
 
 

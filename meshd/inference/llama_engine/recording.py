@@ -17,12 +17,14 @@ from meshd.models.gguf.architectures import architecture_of, pieces_of
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
+# A stage that records reference outputs gets this much memory for its KV cache.
 _KV_BUDGET_BYTES: Final = 64 * MB
 # At most this many bytes of weights are loaded at a time while recording, unless a single layer is larger.
 _RECORDED_WEIGHTS_BYTES: Final = 256 * MB
+# At most this many layers are loaded at a time while recording.
 _MAX_STAGE_LAYERS: Final = 8
-# Rounding noise is measured at this batch size. From 64 tokens up, llama.cpp uses a more accurate attention kernel than
-# it does for the short prompts with which peers verify a node.
+# The expected rounding error is measured at this batch size. It must stay below 64, where llama.cpp switches to a more
+# accurate attention kernel than the one used for the short prompts with which peers verify a node.
 _NOISE_BATCH_ROWS: Final = 48
 
 
@@ -66,7 +68,8 @@ def _size_passes(stage: LlamaStage) -> None:
     if not stage.packs:
         return
     if stage.plan.single_rows:
-        # This model uses a different graph for single-row decode, and the noise must be measured on that graph.
+        # This model has a separate graph for single-token decode. Disable batching, except in float32, so that the
+        # rounding error is measured on that graph.
         stage.packs = stage.mode.precise
     elif not stage.mode.precise:
         stage.answer_rows = _NOISE_BATCH_ROWS

@@ -31,9 +31,11 @@ from meshd.models.gguf.division import ID_UNIT
 from meshd.models.storage.store import remove_slices
 from meshd.vocabulary import LayerRange
 
-# A stage's segments are not split further once there are this many, because each adds overhead to a forward pass.
+# A stage's layers are not split into further llama.cpp models (segments) once there are this many, because each adds
+# overhead to a forward pass.
 MAX_SEGMENTS: Final = 4
-GPU_RECHECK_INTERVAL_S: Final = 10.0  # This is the interval between checks of whether weights can move back to a GPU.
+# An idle stage checks at this interval whether weights in RAM can move back to a GPU.
+GPU_RECHECK_INTERVAL_S: Final = 10.0
 # This pattern splits a GGUF tensor name into its layer number and the rest.
 _BLOCK: Final = re.compile(r"blk\.(\d+)\.(.+)")
 # The output head uses one of these tensors, the second if it is tied to the token embeddings.
@@ -141,7 +143,7 @@ class Segments:
         self._next_check = 0.0
         self._all = [load(layers, settings) for layers in parts]
         self._tried = set(edges)
-        # This is the first layer of the most recent session that did not start at the stage's first layer.
+        # This records the layer at which a session last started in the middle of the stage, as a candidate for `cut`.
         self.entered = edges[0]
 
     def __iter__(self) -> Iterator[Segment]:

@@ -39,6 +39,6 @@ class SegmentSettings:
     kv_type: KvType
     sequences: int
     most_cells: int
-    window: int  # This is the `WindowCache` size in tokens, or 0 for no window cache.
+    window: int  # meshd's sliding-window cache keeps windows of this many tokens. 0 disables that cache.
     before_growth: Callable[[], None]  # These two callbacks run before a KV pool grows and after it has been resized.
     after_resize: Callable[[PoolResize], None]

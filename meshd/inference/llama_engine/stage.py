@@ -64,7 +64,7 @@ from meshd.models.sizes.offload import GpuLimit
 from meshd.planning.node_memory import RESERVED_ROWS, WORKING_ROWS
 from meshd.vocabulary import MB, LayerRange
 
-# This is the CPU's prefill batch size in tokens for MoE models and for weights streamed from disk.
+# On the CPU, prefill uses batches of this many tokens for MoE models and for weights streamed from disk.
 _BULK_PREFILL_ROWS: Final = 256
 DECODE_BATCH_SIZES: Final = (MAX_DECODE_ROWS, 7, 3, 1)
 """The candidate decode batch sizes, of which the first batch-invariant one is used.
@@ -117,11 +117,12 @@ class LlamaStage:
         self.hidden_size = row_width(facts.survey, int(stored.config["hidden_size"]))
         self.vocab_size = int(stored.config["vocab_size"])
         self.kernels = kernels
-        # The sampler uses this C function to scan its random noise faster (`worker.stage.ScanningStage`).
+        # This C function speeds up sampling, by finding the token ids whose random noise exceeds a threshold.
         self.noise_scan = kernels.noise_reaching if kernels else None
         self.disk = disk
         self._weights_space_bytes = 0  # The KV pools and the cache of streamed weights share this budget.
-        self._widest_rows = RESERVED_ROWS  # This is the largest batch so far, whose working memory stays allocated.
+        # This tracks the largest batch size so far, because the working memory of that batch stays allocated.
+        self._widest_rows = RESERVED_ROWS
         if disk is not None:
             disk.on_progress = self._after_read
         self.before_growth: Callable[[], None] = lambda: None
@@ -188,7 +189,7 @@ class LlamaStage:
 
         # GPUs are not deterministic, because their kernels also depend on the KV pool size.
         self.deterministic = self.batch_invariant or (exact and not gpus)
-        # This is the maximum decode batch size. `calibration.py` may lower it.
+        # A decode batch has at most this many tokens. `calibration.py` may lower the limit.
         self.answer_rows = DECODE_BATCH_SIZES[plan.tiled_experts] if self.limits_batches else PASS_ROWS
         if self.limits_batches and plan.single_rows:
             self.answer_rows = 1
@@ -266,7 +267,7 @@ class LlamaStage:
         return self.gpus.model if self.gpus else ""
 
     def crowds_gpus(self) -> bool:
-        """Whether a few more tokens would move weights off a GPU."""
+        """Whether the KV cache is so full that a few more tokens would push weights off a GPU."""
         self.memory.sequences.tidy()
         return any(segment.kv.pool.is_crowded for segment in self._segments)
 
@@ -344,8 +345,8 @@ class LlamaStage:
                 raise NeedRows(item.state.have)
             if item.start < item.whole_prompt_len:
                 self.memory.reserve(layers, item.whole_prompt_len, item.start)
-        # Asking for hidden states makes llama.cpp return logits for every row, and an image or GPU pass has hundreds of
-        # rows. If such a step emits nothing, it asks for the logits of no rows instead.
+        # In the last stage, requesting hidden states makes llama.cpp return logits for every token, and a batch with an
+        # image or on a GPU has hundreds. If such a step needs no output, request an empty set of logits instead.
         ends = layers.end == self.num_layers
         logits = ends and (logits or all((item.spans or self.gpus) and not item.emit for item in items))
         found: dict[int, list[Array]] = {id(item.state): [] for item in items}
@@ -389,8 +390,8 @@ class LlamaStage:
         answers = []
         for whole in items:
             item = (yield from self._bulk_passes(whole)) if bulk else whole
-            # Recording the reference outputs never recomputes a token, so it does not need fixed prefill block
-            # boundaries.
+            # Prompt tokens can be batched like decode tokens if the kernels are batch-invariant, or while recording
+            # reference outputs, which never recomputes a token.
             like_answers = self.mode.precise or (self.splits_blocks and not item.spans)
             prompt, answer = (None, item) if like_answers else item.split()
             while prompt is not None and prompt.n:
@@ -400,8 +401,9 @@ class LlamaStage:
             if answer is not None and answer.n:
                 answers.append(answer)
         if not self.packs:
-            # With recurrent layers, llama.cpp would split and reorder sessions that have different row counts. In a
-            # purely recurrent model, it also splits sessions whose sequence ids are not consecutive.
+            # Batch only the single-token steps of a recurrent model, because llama.cpp would split and reorder sessions
+            # with different token counts. A purely recurrent model is never batched, because llama.cpp also splits
+            # sessions whose sequence ids are not consecutive.
             for answer in answers:
                 if answer.n > 1 or not self.plan.shares_passes:
                     yield from _in_equal_passes([answer], self.answer_rows)
@@ -438,7 +440,8 @@ class LlamaStage:
 
     def _bulk_end(self, item: Item) -> int:
         end = item.start + min(self._widest_pass(), item.n)
-        if self.gpus and not self.plan.recurrent:  # These passes need no block alignment.
+        # On a GPU, a model without recurrent layers may end a batch at any position.
+        if self.gpus and not self.plan.recurrent:
             return end if item.n > PASS_ROWS else item.start
         # The end of the prompt runs in small passes, so that it gets checkpoints. That part is shorter on a GPU,
         # because every extra pass uploads the weights from RAM again.

@@ -36,10 +36,11 @@ from meshd.models.sizes.kv_budget import (
 from meshd.models.sizes.offload import states_budget
 from meshd.vocabulary import LayerRange
 
-# A stage holds at most this many sessions. Each additional one would cost the memory of one token's logits.
+# A stage holds at most this many sessions. llama.cpp allocates one token's logits for each, so a higher limit costs
+# memory.
 _MAX_SESSIONS: Final = 59
 _EXPERTS: Final = "_exps"  # The names of MoE expert tensors contain this string.
-_MIN_CELLS: Final = 256  # This is the smallest KV cache that llama.cpp creates.
+_MIN_CELLS: Final = 256  # llama.cpp's KV cache always holds at least this many tokens.
 _REPACKED: Final = frozenset({"Q4_0", "Q4_K", "Q2_K", "IQ4_NL", "MXFP4"})
 """The weight types that run faster on x86 when repacked. On ARM, most types need repacking."""
 
@@ -70,18 +71,20 @@ class StagePlan:
     recurrent: bool
     uncut: bool  # If true, the model cannot be sharded.
     pieces: tuple[LayerRange, ...]  # These are the smallest layer ranges that can run on their own.
-    shares_passes: bool  # If true, a recurrent model may batch one row from each of several sessions.
-    # If true, multi-row decode uses a different graph from single-row decode, which a short test may not detect.
+    shares_passes: bool  # If true, a recurrent model may decode one token for each of several sessions in one batch.
+    # If true, exact decode must run one token at a time. The model uses a different graph for batches, and the short
+    # start-up test might miss the different rounding.
     single_rows: bool
-    skips_layers: bool  # If true, a pass can skip layers, so one segment serves any sub-range.
-    edges: tuple[int, ...]  # These layer numbers are the segment boundaries.
+    # If true, a forward pass can skip layers, so any subrange can run without being loaded separately.
+    skips_layers: bool
+    edges: tuple[int, ...]  # The layers are split at these numbers into separately loaded segments.
     repacked: bool
     window: SlidingWindow | None  # This is set if any of the layers use a sliding window.
     expert_types: frozenset[str]
     has_further_weights: bool  # If true, the model has weights of a type outside `COMMON_TYPES`, in any layer.
-    sessions: int  # This is the maximum number of concurrent sessions.
-    row_bytes: int  # This is the size of one token's hidden state in the boundary log.
-    cost: TokenCost  # This is the memory cost per token, ignoring sliding windows.
+    sessions: int  # The stage holds at most this many sessions at once.
+    row_bytes: int  # One token's hidden state takes this many bytes.
+    cost: TokenCost  # This gives the KV memory per token, ignoring any savings from sliding windows.
     state_bytes: int  # Recurrent states take this much of the KV budget.
 
     @property
@@ -122,8 +125,8 @@ def plan_stage(
     budget = min(kv_bytes, states_budget(mode.gpu_bytes)) if mode.gpus else kv_bytes
     sessions = _most_sessions(budget, session_state_bytes, precise=mode.precise)
     states_bytes = (sessions + RESERVED_SEQUENCES) * session_state_bytes
-    # For a model whose sizes come from graph analysis (a survey), some recurrent states are already budgeted as
-    # weights.
+    # Avoid counting memory twice: if the model's sizes come from graph analysis (a survey), its weight budget already
+    # includes `PLANNED_STATES` recurrent states.
     if facts.survey:
         states_bytes -= PLANNED_STATES * state_bytes(metadata, range(layers.start, layers.end))
 
@@ -183,7 +186,7 @@ def _repacks(facts: GgufFacts, mode: ComputeMode) -> bool:
     """Whether llama.cpp should repack the weights."""
     if mode.precise or mode.from_disk or mode.own_kernels or mode.gpus:
         return False
-    # Repacking is not worthwhile, because each expert would process only a few rows.
+    # Repacking a MoE model does not pay off for a few prompts, because each expert would process only a few tokens.
     if mode.brief and any(_EXPERTS in name for name in facts.types):
         return False
     return not mode.exact or mode.arm or not _REPACKED.isdisjoint(facts.types.values())

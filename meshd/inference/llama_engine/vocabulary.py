@@ -41,7 +41,8 @@ class LibraryTokenizer:
     def _write(self, keys: Mapping[str, Any], path: Path) -> str:
         """Write the vocabulary as a GGUF file, and return its special tokens as one JSON string.
 
-        Keeping the original string objects would prevent their heap pages from being freed.
+        Returning the original strings instead would keep parts of the large vocabulary's memory from being released to
+        the OS.
         """
         tokens: list[str] = keys["tokenizer.ggml.tokens"][1]
         ids = {token: index for index, token in reversed(list(enumerate(tokens)))}

@@ -50,7 +50,8 @@ from meshd.vocabulary import MB, LayerRange, ModelSpec
 # This much GPU memory is left free, or `_MARGIN_FRACTION` of the limit if that is less.
 _MARGIN_BYTES: Final = 256 * MB
 _MARGIN_FRACTION: Final = 1 / 6
-# Moving only some weights back from RAM is worth a reload if they exceed this fraction of the GPU budget.
+# Moving weights from RAM back to a GPU requires a reload. Unless all of them fit, the reload happens only if it moves
+# more than this fraction of the GPU budget.
 _MIN_RELOAD_FRACTION: Final = 0.05
 _MAX_DRAFT_HEAD_FRACTION: Final = 1 / 3  # A draft head may use at most this fraction of the first GPU's limit.
 _BUFFER_FRACTION_BY_BATCH: Final = {GPU_PASS_ROWS: 0.25, 512: 0.5, 256: 0.5, 128: 0.5}
@@ -87,9 +88,10 @@ class GpuBudget:
         return self.names[0]
 
     def pass_rows(self, sizes: SliceSizes) -> int:
-        """Return the largest batch size whose compute buffers fit a segment's budget.
+        """Return the largest prefill batch size whose compute buffers fit in the first GPU's memory.
 
-        Each segment has its own compute buffers.
+        That memory is divided equally among the segments (separately loaded layer ranges), because each has its own
+        buffers.
         """
         limit = self._limits[0] / len(self.segments)
         affordable = (
@@ -98,9 +100,10 @@ class GpuBudget:
         return next(affordable, PASS_ROWS)
 
     def space_for(self, layers: LayerRange, buffer_bytes: int) -> list[int]:
-        """Return a segment's budget on each GPU, in bytes.
+        """Return how many bytes of each GPU the segment that holds ``layers`` may use.
 
-        It is proportional to the segment's weights, plus any memory that earlier segments leave unused.
+        The budget is proportional to the size of the segment's weights, plus any memory that earlier segments leave
+        unused.
         """
         found = []
         for gpu, name in enumerate(self.names):
@@ -164,7 +167,7 @@ class GpuBudget:
         return [each for _, each in sorted(self.segments.items()) if each is not None]
 
     def describe(self) -> None:
-        """Update ``placement``, ``warning`` and ``uploads_weights`` (`worker.stage.Offloading`), once all segments are loaded."""
+        """Refresh the GPU placement and warning that the stage reports. This does nothing until all layers are loaded."""
         loaded = self._loaded
         if len(loaded) < len(self.segments):
             return
@@ -199,9 +202,10 @@ class SegmentOffload:
         self._sizes = sizes
         self.layer_bytes = sizes.layers(0)
         self._fit = _Fit(offload(self.layer_bytes, []), 0)
-        # This is the context's size in KV cells. It is 0 if only the weights are loaded, and None if nothing is loaded.
+        # This holds the KV cache size in tokens. It is 0 if only the weights are loaded, and None if nothing is loaded.
         self._cells: int | None = None
-        self.fitting_cells = UNLIMITED_CELLS  # Growing the KV pool beyond this size forces weights to move.
+        # If the KV cache grows beyond this many tokens, weights must leave a GPU to make space.
+        self.fitting_cells = UNLIMITED_CELLS
         self.pass_rows = budget.pass_rows(sizes)
         budget.segments[layers] = self
 
@@ -252,9 +256,9 @@ class SegmentOffload:
         return self._needed(gpu, _Fit(self.places, self._cells))
 
     def place(self, cells: int) -> bool:
-        """Place the weights so that a KV pool of ``cells`` fits, and return whether they must be reloaded.
+        """Assign the weights to GPUs and RAM, leaving space for a KV cache of ``cells`` tokens.
 
-        The segment's previous context must be closed first.
+        Returns whether the weights must be loaded again. The previous llama.cpp context must be closed first.
         """
         loaded = self.is_loaded
         self._cells = 0 if loaded else None

@@ -42,6 +42,7 @@ _SCALE: Final = 1 / 16
 _WIDTH: Final = 4096
 # Test matrices repeat this many distinct rows, so that Python can compute the expected result.
 _DISTINCT_ROWS: Final = 8
+# The quantised test weights are chosen at random from these values.
 _WEIGHT_VALUES: Final = (-3, -2, -1, 0, 1, 2, 3)
 # A result may be off by this fraction of the largest expected value, which allows for rounding the inputs to 8 bits.
 _TOLERANCE: Final = 0.02

@@ -64,10 +64,10 @@ class SliceSizes:
         self._layout = layout
         self._shared = dict.fromkeys(layout.real, 0)
         self._experts: dict[int, dict[str, int]] = {block: {} for block in layout.real}
-        # These expert tensors have an output wider than the gate and up projections combined.
+        # This names the experts' down projections whose output is wider than the gate and up outputs combined.
         self._widening: set[str] = set()
         self._head_bytes = 0
-        self._row_values = 0  # This is the peak number of activation values per row in any layer.
+        self._row_values = 0  # This tracks the peak number of activation values that one token needs in any layer.
         self.largest_bytes = 0  # This is the size of the largest tensor in any layer.
         name = metadata["general.architecture"]
         used = metadata.get(f"{name}.expert_used_count") or 1
@@ -116,10 +116,10 @@ class SliceSizes:
         return sum(self._cell_bytes[self._layout.real.start :])
 
     def layers(self, cells: int) -> list[LayerBytes]:
-        """Return the memory sizes of each real layer, with a KV cache of ``cells`` tokens, followed by the output
-        head's.
+        """Return the memory sizes of each layer and then of the output head, with a KV cache of ``cells`` tokens.
 
-        The last entry also includes the KV caches of the placeholder layers that follow the real ones.
+        Placeholder layers get no entry. The KV caches of those that follow the real layers are counted with the output
+        head.
         """
         real = self._layout.real
         kv = [cells * cell + states for cell, states in zip(self._cell_bytes, self._state_bytes, strict=True)]

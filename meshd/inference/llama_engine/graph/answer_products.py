@@ -42,7 +42,7 @@ class DecodeMatmuls:
         # until each one's graph node runs.
         self._ready: dict[int, Array] = {}
         self._matrices: dict[int, Matrix] | None = None  # The matrices are keyed by address and collected on first use.
-        # The matrices that can be split are keyed by name. The partner's threads read this too.
+        # This maps names to the weight matrices that support tensor parallelism. The threads of `Partner` also read it.
         self._divisible: dict[str, Matrix] = {}
         # These groups of matrices are multiplied jointly with the tensor-parallel partner. Each is keyed by the address
         # of its first matrix.
@@ -110,7 +110,7 @@ class DecodeMatmuls:
     # --- Tensor-parallel pairing ---
 
     def pair(self, message: Message) -> Message | None:
-        """Handle a request from `inference.engine.Pairing`."""
+        """Handle a request to start, stop or report on tensor parallelism, and return the reply if there is one."""
         with self.lock:
             match message.kind:
                 case BePartner.KIND:

@@ -18,21 +18,22 @@ from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 
 # These are the indices of the mask and the KV cell list among the operands of a flash attention node.
 MASK, LIST = 3, 5
-# This is the ``ggml_type`` value for int32.
+# ggml identifies int32 tensors by this ``ggml_type`` value.
 I32: Final = 26
 _TILE_ROWS: Final = 64  # The kernel uses tiling for batches of at least this many rows.
-MASKED: Final = 0xFC00  # This is minus infinity in float16, which marks a masked cell.
+MASKED: Final = 0xFC00  # An attention mask hides a KV cell with this bit pattern, which is minus infinity in float16.
 
 
 def lacks_cell_list(node: GgmlTensor) -> bool:
-    """Whether ``node`` is flash attention over a KV cache and has no cell list."""
+    """Whether ``node`` is flash attention over a KV cache, and lacks the operand that lists which KV cells to read."""
     return node.op == operator("FLASH_ATTN_EXT") and not node.src[LIST] and node.source(1).name.startswith(b"cache_")
 
 
 def can_take_list(node: GgmlTensor) -> bool:
-    """Whether ``node`` is flash attention without a cell list, with the same keys for all rows.
+    """Whether an operand that lists which keys to read can be added to ``node``.
 
-    The keys need not come directly from a KV cache.
+    The graph node must be flash attention without such an operand, and all its queries must use the same keys. The keys
+    need not come directly from a KV cache.
     """
     return node.op == operator("FLASH_ATTN_EXT") and not node.src[LIST] and node.source(0).ne[3] == 1
 

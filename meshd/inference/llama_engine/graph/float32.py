@@ -18,7 +18,7 @@ from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 
 _STRIPE_VALUES: Final = 1 << 19  # About this many weights are dequantised at a time, so that they fit in the CPU cache.
 _TILE_ROWS: Final = 32  # llama.cpp's fast matmul accepts only whole tiles of this many rows.
-_I32: Final = 26  # This is a value of ``ggml_type``.
+_I32: Final = 26  # ggml identifies int32 tensors by this ``ggml_type`` value.
 
 
 class Float32Matmuls(NodeRule):
@@ -50,7 +50,8 @@ def multiply(backend: CpuBackend, node: GgmlTensor) -> None:
             uses = chosen == expert
             result[0][uses] = _matmul(backend, _matrix(weights, expert, 0), inputs[uses])
         return
-    for outer, inner in np.ndindex(rows.shape[:2]):  # One matrix may be broadcast over adjacent input planes.
+    # In a batched matmul, several consecutive input matrices may share one weight matrix.
+    for outer, inner in np.ndindex(rows.shape[:2]):
         matrix = _matrix(weights, inner * weights.ne[2] // node.ne[2], outer * weights.ne[3] // node.ne[3])
         result[outer, inner] = _matmul(backend, matrix, np.ascontiguousarray(rows[outer, inner]))
 

@@ -72,9 +72,10 @@ def in_groups(node: GgmlTensor, most: int) -> list[GgmlTensor]:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Matrix:
-    """A weight matrix of ``rows`` x ``width``, valid while its slice is loaded.
+    """A weight matrix of ``rows`` x ``width``, which is valid while its layers are loaded.
 
-    ``node`` holds the operator that uses it. If meshd's kernels multiply it, ``own`` holds the packed weights.
+    ``node`` is a template for graph nodes that multiply by this matrix. ``own`` holds the repacked weights if meshd's
+    kernels do the multiplication, and is otherwise None.
     """
 
     name: str  # The name identifies the matrix to a tensor-parallel partner, and is the same on every device.
@@ -82,7 +83,7 @@ class Matrix:
     rows: int
     width: int
     repacked: bool
-    kind: tuple[int, ...]  # These are all the properties that determine which kernel is used.
+    kind: tuple[int, ...]  # Matrices of the same kind (type, shape and repacking) use the same kernel.
     address: int
     weights: GgmlTensor
     node: GgmlTensor
@@ -118,9 +119,10 @@ class Multiplier:
         return self._matmul(matrix, rows, start, end, most=self.group_rows(matrix, len(rows)))
 
     def group_rows(self, matrix: Matrix, n: int) -> int:
-        """Return how many of ``n`` rows to compute at once.
+        """Return how many of the ``n`` input rows to multiply by ``matrix`` in one kernel call.
 
-        Repacked weights get the largest possible groups, because each group reads them again.
+        If the batch must be split, repacked weights get the largest possible groups, because each call reads the
+        weights again.
         """
         most = self._invariant_rows(matrix)
         return n if n <= most else most if matrix.repacked else 1

@@ -79,8 +79,8 @@ def set_factor(node: GgmlTensor, waiting: list[tuple[str, float]]) -> None:
     """Set the multiplier of ``node``, if it is the ``SCALE`` operation that the first entry of ``waiting`` refers to.
 
     ``waiting`` lists pairs of an input name and a multiplier, and an entry is removed once it is applied. Call this for
-    each node in graph order. In the name of a GPU's copy of an input, the original name is enclosed in ``#``
-    characters.
+    each node in graph order. Names are split at ``#``, because ggml puts that character around the original name when
+    it copies an input to a GPU.
     """
     if waiting and node.op == operator("SCALE") and waiting[0][0] in node.source(0).name.decode().split("#"):
         factor_of(node).value = waiting.pop(0)[1]

@@ -16,9 +16,10 @@ from meshd.vocabulary import LayerRange
 
 @dataclass(frozen=True, slots=True)
 class Port:
-    """A graph node at which hidden states enter or leave.
+    """A graph node at which hidden states enter or leave a shard.
 
-    The columns ``[column, column + width)`` of each row correspond to the output of the last node named ``node``.
+    Shards exchange one vector per token, which may concatenate several tensors. Its columns ``[column, column +
+    width)`` correspond to the output of the last graph node named ``node``.
     """
 
     node: str
@@ -45,9 +46,10 @@ class RangePorts:
 
 
 class RangePortFinder:
-    """Finds the input and output nodes (`RangePorts`) for any layer range of a slice.
+    """Finds the graph nodes at which hidden states enter and leave any subrange of the loaded ``layers``.
 
-    The slice holds ``layers`` in the given ``layout``. ``table_width`` is the width of the token embedding table.
+    ``layout`` maps those layers to llama.cpp's block numbers. ``table_width`` is the width of the token embedding
+    table.
     """
 
     def __init__(
@@ -85,8 +87,8 @@ class RangePortFinder:
         ports = [self._stream_at(end, stream, column) for stream, column in self._streams]
         ports += [self._kept_at(boundary) for boundary in self._kept if start <= boundary < end]
         if not start:
-            # The first shard looks up the per-layer embeddings that later shards need. For that, it ends with one
-            # placeholder block for each layer that reads them.
+            # The first shard looks up the per-layer embeddings that later shards need. To make llama.cpp build those
+            # lookups, the shard has a trailing placeholder block for each later layer that reads one.
             readers = [self._block(each.layer) for each in self._looked_up if each.layer in self._layers]
             count = len(self._layout.blocks)
             readers += range(count - len(self._looked_up) + len(readers), count)

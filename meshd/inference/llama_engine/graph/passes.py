@@ -16,9 +16,9 @@ from meshd.inference.llama_engine.graph.passage import RangePorts
 from meshd.inference.llama_engine.graph.rules import NodeRule
 
 LOGITS: Final = "result_output"
-"""This is llama.cpp's name for the graph's last node, which holds the logits."""
+"""llama.cpp gives this name to the graph's last node, which holds the logits."""
 HIDDEN_STATE: Final = b"result_norm"
-"""This is llama.cpp's name for the final hidden state, from which the logits are computed."""
+"""llama.cpp gives this name to the final hidden state, from which the logits are computed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,7 +37,7 @@ class Pass:
     positions: list[int]
     tokens: Sequence[int] = ()  # Token ids are supplied only for layers that read them.
     rotary: bytes = b""
-    joined: bool = False  # If true, the rows attend to each other bidirectionally.
+    joined: bool = False  # If true, the tokens of the batch attend to each other without a causal mask.
     matmul: NodeRule | None = None  # In a decode pass, this can be a `MatmulPlan` that splits some of the matmuls.
     dry: bool = False  # A dry pass only allocates KV cells, and its results are ignored.
     undoable: Mapping[int, int] = field(default_factory=dict)

@@ -79,9 +79,9 @@ class Program:
 
 
 class _Rows:
-    """The input and output rows of a program during one pass.
+    """Holds the input and output arrays of a `Program` during one forward pass.
 
-    They are released afterwards, because many programs are cached and logits are large.
+    The arrays are released after the pass, because many programs are cached and logits are large.
     """
 
     def __init__(self) -> None:
@@ -111,7 +111,7 @@ class _Rows:
         self._found[b""][:, port.columns] = memory.reshape(len(self.given), port.width)
 
     def take(self) -> Array:
-        """Return and release the output rows. Within a row, the logits precede the hidden state."""
+        """Return the outputs and drop the references to them. If a token has logits and a hidden state, the logits come first."""
         found = list(self._found.values())
         self._found.clear()
         self.given = None

@@ -17,7 +17,8 @@ from meshd.inference.llama_engine.graph.state_cells import recurrent_caches
 
 Derived = TypeVar("Derived")
 
-_RECORDED: Final = 1 << 30  # meshd sets this custom tensor flag on the first node of the current graph.
+# meshd sets this custom tensor flag on graph nodes, so that it can recognise a graph that llama.cpp reuses.
+_RECORDED: Final = 1 << 30
 _INPUT: Final = 1  # This is ggml's tensor flag for a graph input.
 # This limits the total number of graph nodes in the cached graphs. Each node takes about 2 kB, including derived data.
 _MAX_CACHED_NODES: Final = 12_000

@@ -42,7 +42,10 @@ Inputs: TypeAlias = tuple[Array, ...]
 
 @dataclass(frozen=True, slots=True)
 class _Operands:
-    """The operand indices of a scan. ``by_row`` maps each per-token operand to its token dimension."""
+    """The positions of the operands of a recurrent scan operator, such as Mamba's.
+
+    ``by_row`` maps the index of each per-token operand to the axis that runs over tokens.
+    """
 
     state: int
     by_row: Mapping[int, int]
@@ -59,9 +62,10 @@ _SCANS: Final = {
 
 
 class Recurrence(ABC):
-    """One recurrent operator of a ``block``.
+    """An operator that updates the recurrent state of one layer (``block``).
 
-    Its state occupies the range ``part`` of a cell in ``cache``, and the node ``write`` stores it there.
+    The tensor named ``cache`` has one row per sequence, and this operator's state occupies the range ``part`` of that
+    row. ``write`` is the graph node that stores the state there.
     """
 
     def __init__(self, write: GgmlTensor, size: int) -> None:
@@ -106,7 +110,8 @@ class Convolution(Recurrence):
         return (node.source(1).floats()[0].swapaxes(1, 2),)
 
     def target_of(self, node: GgmlTensor) -> Array:
-        return node.source(0).floats()[0]  # This is the pass's own copy of the state.
+        # This operand is the forward pass's working copy of the state, so writing to it leaves the cache unchanged.
+        return node.source(0).floats()[0]
 
     def advance(self, state: Array, inputs: Inputs) -> None:
         columns = state.reshape(self._shape).T
@@ -119,9 +124,9 @@ class Convolution(Recurrence):
 
 
 class Scan(Recurrence):
-    """A scan operator, run with the same kernel as in its graph.
+    """Runs a recurrent scan (Mamba or gated delta rule) outside the model's graph, but with the same kernel.
 
-    Its result holds the outputs of all rows, followed by the new state.
+    The result buffer holds the outputs of all tokens, followed by the new state.
     """
 
     def __init__(
@@ -184,7 +189,7 @@ class Scan(Recurrence):
 
 
 def _described(shape: list[int]) -> GgmlTensor:
-    """Return a contiguous float32 tensor without memory."""
+    """Return the descriptor of a contiguous float32 tensor, without allocating its data."""
     sizes = [*shape, 1, 1, 1][:4]
     return GgmlTensor(type=F32, ne=tuple(sizes), nb=tuple(4 * math.prod(sizes[:axis]) for axis in range(4)))
 

@@ -20,7 +20,8 @@ from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.kv.head_major import HeadMajorCache, buffers_are_known
 from meshd.inference.llama_engine.kv.window_cache import Masks, WindowCache
 
-_MAX_PROGRAMS_PER_GRAPH: Final = 2  # This many programs, for different layer ranges, are cached per graph.
+# Each graph caches at most this many compiled programs, for example for different layer ranges.
+_MAX_PROGRAMS_PER_GRAPH: Final = 2
 
 Rules: TypeAlias = Callable[[Pass, Mapping[int, GgmlTensor]], list[NodeRule]]
 """A function that creates the rules for a pass, given all nodes of its graph."""
@@ -36,7 +37,10 @@ class _Compiled:
 
 
 class GraphRunner:
-    """The `Evaluator` for the CPU. Call `prepare` while the context is still empty."""
+    """Runs forward passes on the CPU by computing llama.cpp's graph nodes directly.
+
+    Call `prepare` while the KV cache is still empty.
+    """
 
     def __init__(self, backend: CpuBackend, rules: Rules, windows: WindowCache | None) -> None:
         self._rules = rules
@@ -68,7 +72,7 @@ class GraphRunner:
         return compiled.program.run(rows)
 
     def close(self) -> None:
-        """Drop the programs, which keep their weights in memory."""
+        """Discard the compiled programs, whose references would otherwise keep the weights in memory."""
         for recording in self._recorder.recordings:
             recording.derived.clear()
 

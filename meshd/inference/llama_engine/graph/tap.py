@@ -23,10 +23,10 @@ _SIZE = ctypes.c_size_t
 
 
 class GraphTap:
-    """An `Evaluator` that works on any device.
+    """Runs forward passes on any device, and writes and reads hidden states in llama.cpp's evaluation callback.
 
-    Except for `Pass.rotary`, it uses only llama.cpp's functions and does not rely on struct layouts. It selects the
-    nodes that it needs in ``node_filter``, but also works if the filter is not installed.
+    It relies on ggml's struct layouts only to override M-RoPE positions (`Pass.rotary`). ``node_filter`` limits the
+    callback to the relevant graph nodes, but the class also works if that filter is not installed.
     """
 
     def __init__(self, node_filter: NodeFilter) -> None:
@@ -104,7 +104,10 @@ class GraphTap:
 
 
 class _RangeTap:
-    """The state of one `GraphTap` pass of a sharded model. llama.cpp computes all blocks, including placeholders."""
+    """Writes and reads the hidden states at a shard's boundaries during one forward pass.
+
+    llama.cpp computes all of the shard's layers, including placeholder layers.
+    """
 
     def __init__(self, passage: RangePorts, rows: Array, *, logits: bool) -> None:
         if not tensors_are_known():
@@ -139,7 +142,8 @@ class _RangeTap:
         count = len(self._given)
         size = function("nbytes", _SIZE, _ADDRESS)(address)
         ports = [*self._entries.get(node.name, ()), *self._exits.get(node.name, ())]
-        if any(size != 4 * count * port.width for port in ports):  # llama.cpp has split the batch.
+        # A size mismatch means that llama.cpp has split the batch. `take` then reports the error.
+        if any(size != 4 * count * port.width for port in ports):
             return
         self._awaited.discard(node.name)
         if node.name in self._entries:

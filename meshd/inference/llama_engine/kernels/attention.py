@@ -21,7 +21,7 @@ from meshd.inference.llama_engine.kernels.native import Kernels, Scratch
 
 # One task, which is a thread's unit of work, handles at most this many attention queries.
 _MAX_TASK_QUERIES: Final = 96
-# The limit on scores never shrinks a task below this many queries. A smaller task would spend more time reading the KV
+# `_MAX_TASK_SCORES` never shrinks a task below this many queries. A smaller task would spend more time reading the KV
 # cache than computing.
 _MIN_TASK_QUERIES: Final = 24
 # This limits the attention scores per task, unless the task is already down to `_MIN_TASK_QUERIES`.
@@ -32,7 +32,7 @@ _QUERIES_AT_ONCE: Final = 6
 
 @dataclass(frozen=True, slots=True)
 class RowGroup:
-    """Consecutive rows of one session. Row ``i`` attends to ``cells[sees[i, 0] : sees[i, 1]]``."""
+    """Consecutive query tokens of one session. Token ``i`` attends to the KV cells ``cells[sees[i, 0] : sees[i, 1]]``."""
 
     cells: Array
     sees: Array

@@ -28,14 +28,15 @@ SOURCES: Final = Path(__file__).absolute().with_name("c")
 # Compiled kernel libraries are stored in this folder of the package.
 BUILT: Final = SOURCES.with_name("built")
 IN_WHEEL: Final = f"meshd-{__version__}.dist-info/kernels"
-"""This is the folder of the kernel libraries inside a wheel that a meshd node builds.
+"""When a meshd node builds a wheel, it puts the compiled kernel libraries in this folder of the wheel.
 
 The hash that identifies a meshd build ignores this folder, in older releases too.
 """
-# The kernel libraries from such a wheel are in this folder after installation.
+# Kernel libraries that came in a wheel are in this folder after installation.
 SHIPPED: Final = SOURCES.parents[4] / IN_WHEEL
 
-COMPILER_VERSION: Final = "0.15.2"  # This is the version of the ziglang package, which bundles clang for every target.
+# The kernels are compiled with this version of the ziglang package, which bundles clang for every target.
+COMPILER_VERSION: Final = "0.15.2"
 COMPILER_PROGRAM: Final = "zig.exe" if os.name == "nt" else "zig"
 # One run of the compiler times out after this many seconds.
 COMPILE_S: Final = 1800.0
@@ -159,7 +160,8 @@ def compile_c(target: Target, sources: Iterable[Path], output: Path, *, program:
     if (zig := compiler()) is None:
         raise FileNotFoundError(f"the compiler is missing: ziglang {COMPILER_VERSION}")
     kind = ["build-exe"] if program else ["build-lib", "-dynamic"]
-    with _temporary_file_for(output) as made:  # The compiler writes extra files next to its output.
+    # The build runs in a temporary folder, because the compiler writes extra files next to its output.
+    with _temporary_file_for(output) as made:
         scratch = made.parent
         places = ["--cache-dir", scratch, "--global-cache-dir", scratch, f"-femit-bin={made}", "--name", "kernels"]
         command = [zig, *kind, *places, *_options(target), *sources, SOURCES / "freestanding.c"]
@@ -203,7 +205,8 @@ def _cpu_flags() -> list[str]:
     """Return the words of /proc/cpuinfo, which include the CPU flags, or an empty list if the flags are unavailable."""
     words = _CPUINFO.read_text(encoding="utf-8", errors="replace").split() if os.access(_CPUINFO, os.R_OK) else []
     is_arm = platform.machine() in ("aarch64", "arm64")
-    return words if ("asimd" if is_arm else "sse2") in words else []  # An emulator may report the host's flags.
+    # Ignore flags that belong to another architecture, because an emulator may report those of its host.
+    return words if ("asimd" if is_arm else "sse2") in words else []
 
 
 def own_targets() -> list[Target]:

@@ -13,7 +13,9 @@ from meshd.inference.llama_engine.kernels.native import lazy_zeros
 from meshd.models.gguf.tensor_types import TYPES
 
 _GRID_WORDS: Final = 2048  # Each lookup table has this many 32-bit words. The value must match formats/format.h.
-_SHORT_ENTRIES: Final = 256  # In a grid with four values per entry, this many entries are stored in the low nibbles.
+# For lookup tables with four values per entry, the first 256 entries are packed into the low nibbles and the rest into
+# the high nibbles.
+_SHORT_ENTRIES: Final = 256
 
 
 def grid_address(kind: int) -> int:

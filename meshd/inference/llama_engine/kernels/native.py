@@ -37,7 +37,10 @@ KNOWN_FINGERPRINTS: Final = {
     Suite.FURTHER_WEIGHTS: {1: 0xF9EC8CACD3BB179F, 15: 0xACA6D65590ACC124},
     Suite.Q8_KV: {1: 0xD8B048347CCF2216, 15: 0xFC150EE558BC990C},
 }
-"""The fingerprints of the scalar reference build, by suite and row count. Any change to the arithmetic changes them."""
+"""The expected hashes of the kernel self-tests, by test suite and batch size.
+
+They come from the scalar reference kernels, and any change to the arithmetic changes them.
+"""
 
 _ADDRESS, _INT, _INT64 = ctypes.c_void_p, ctypes.c_int, ctypes.c_int64
 # A kernel self-test gets this much scratch memory.
@@ -56,9 +59,9 @@ _REQUIRED_CPU_FEATURES: Final = {
 
 
 class KernelCall(ctypes.Structure):
-    """The arguments of one call of a kernel: ``Call`` in kernels.h.
+    """The arguments of one kernel call, which mirror the C struct ``Call`` in kernels.h.
 
-    To ggml, ``shell`` is a node that calls the kernel on all threads.
+    ``shell`` is the custom graph node through which ggml runs the kernel on all threads.
     """
 
     _fields_ = [
@@ -188,7 +191,8 @@ def lazy_zeros(size: int, *, small_pages: bool = False) -> Array:
 def _allocated(size: int) -> Array:
     """Return a page-aligned array of zero bytes from the heap.
 
-    Windows commits a private mapping twice, and does not count a shared one as this process's memory.
+    This replaces mmap on Windows, which charges a private mapping twice against the commit limit, and does not count a
+    shared mapping as this process's memory.
     """
     padded: Array = np.zeros(size + mmap.PAGESIZE, np.uint8)
     start = -padded.ctypes.data % mmap.PAGESIZE

@@ -22,7 +22,8 @@ PRODUCT, ATTENTION, ROPE = "multiply", "attend", "rope"
 _MAX_EXPERTS: Final = 1024  # The matmul kernel supports at most this many experts. The value must match kernels.h.
 # A matmul may have at most this many input rows, because the kernel stores row numbers in 16 bits.
 _MAX_MATMUL_ROWS: Final = 65_535
-_MAX_SORT_LENGTH: Final = 4096  # The length of a sorted row is limited, because the sort takes quadratic time.
+# The sorting kernels accept at most this many values per row, because they take quadratic time.
+_MAX_SORT_LENGTH: Final = 4096
 # Attention head sizes must be a multiple of this, which is the length of the widest SIMD vector.
 _HEAD_UNIT: Final = 16
 # This is the index of the attention sinks among the operands of a flash attention node.
@@ -34,6 +35,7 @@ _UNARY: Final = ("SIGMOID", "SILU", "GELU", "SOFTPLUS", "TANH", "EXP", "SQR", "S
 _GATED: Final = ("REGLU", "SWIGLU", "GEGLU", "SWIGLU_OAI")
 # These ggml operators only copy or convert values.
 _MOVES: Final = ("NONE", "DUP", "CPY", "CONT", "CONCAT", "REPEAT", "PAD", "FILL", "GET_ROWS", "SET_ROWS", "SET")
+# These ggml operators only select a value or change its sign, so they never round.
 _SELECTIONS: Final = ("CLAMP", "RELU", "NEG", "ABS")
 _EXACT_IN_LIBRARY: Final = frozenset((*VIEW_OPERATORS, *_MOVES, *_SELECTIONS))
 """The operators that only move, convert or select values, and so are exact in llama.cpp.

@@ -115,7 +115,10 @@ class PackedMatrices:
 
 
 def pack_matrices(kernels: Kernels, parts: Iterable[Part], threads: int) -> dict[str, Array]:
-    """Pack the ``parts`` that are shaped like matmul weights, before a graph exists to confirm their use."""
+    """Repack the tensors in ``parts`` that are shaped like matmul weights, and return them by name.
+
+    They are selected by shape, because no compute graph exists yet to show how they are used.
+    """
     matrices = [
         _Matrices(part, 0, part.shape[-1], part.shape[-2], math.prod(part.shape[:-2]))
         for part in parts
@@ -147,7 +150,7 @@ def _pack(kernels: Kernels, matrices: _Matrices, packed: Array) -> None:
     part = matrices.part
     address = packed.ctypes.data
     done_rows = 0
-    rest = b""  # A chunk of a draft head's file may end in the middle of a row.
+    rest = b""  # This carries an incomplete row over to the next chunk, because a draft head's chunks may end mid-row.
     misshapen = f"{part.name} does not consist of {matrices.height} rows of {matrices.width} weights"
     for piece in part.pieces() if part.pieces else ():
         data = rest + piece if rest else piece

@@ -77,7 +77,8 @@ def frequencies(node: GgmlTensor) -> Array:
     if node.src[FACTORS]:
         found = found.copy()
         factors = (ctypes.c_float * len(found)).from_address(node.source(FACTORS).data)
-        with np.errstate(all="ignore"):  # The divisors are zero in a placeholder layer.
+        # Ignore division by zero, which occurs in placeholder layers because their weights are all zeros.
+        with np.errstate(all="ignore"):
             found["turns"] /= np.ctypeslib.as_array(factors)
     return found
 

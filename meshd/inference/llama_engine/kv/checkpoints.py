@@ -46,11 +46,13 @@ from meshd.inference.worker.stage import Array
 MAX_CHECKPOINTS: Final = 8
 # Two cache breakpoints count as close if the gap between them is less than an eighth of the later one's position.
 _CLOSE_BREAKPOINT_DIVISOR: Final = 8
-# This many sequences are reserved for a chat turn's checkpoints and the sessions that start from it.
+# One chat turn is assumed to need this many llama.cpp sequence ids, for its recurrent state checkpoints and for the
+# sessions that continue from it.
 _SEQUENCES_PER_TURN: Final = 5
 # A session is evicted to make space for a cache breakpoint only if more than this many sessions exist.
 _MIN_KEPT_SESSIONS: Final = 3
-# Decode checkpoints are at least this many tokens apart, because each makes llama.cpp rebuild its graph.
+# During decode, the recurrent state is checkpointed at most once in this many tokens, because each checkpoint makes
+# llama.cpp rebuild its graph.
 DECODE_CHECKPOINT_SPACING: Final = 16
 _WINDOW_CHECKPOINTS: Final = 3  # A session keeps at most this many sliding-window checkpoints.
 # This many tokens at the end of a prompt may be the generation prompt, which the chat template can render
@@ -208,9 +210,10 @@ def _thin(held: list[StateCheckpoint]) -> None:
 
 
 class Sequences:
-    """Allocates llama.cpp's sequence ``numbers`` to sessions and checkpoints for their lifetime.
+    """Allocates llama.cpp's sequence ids (``numbers``) to sessions and to recurrent state checkpoints.
 
-    ``forget`` empties a sequence.
+    An id is reclaimed once its owner is garbage-collected. The callback ``forget`` clears the sequence before it is
+    reused.
     """
 
     def __init__(self, numbers: Iterable[int], forget: Callable[[int], None]) -> None:
@@ -241,7 +244,7 @@ class Sequences:
         return self._places - len(self._sessions)
 
     def is_crowded(self, session: _Session) -> bool:
-        """Whether sessions hold so many sequences that a new cache breakpoint in ``session`` would soon be evicted."""
+        """Whether so few sequence ids are left that a new checkpoint at a cache breakpoint would soon be evicted."""
         needed = sum(each.marked for each in session.checkpoints) + 1 + _SEQUENCES_PER_TURN
         return len(self._sessions) > max(_MIN_KEPT_SESSIONS, self._places - needed)
 
@@ -304,9 +307,10 @@ class Sequences:
 
     @property
     def _has_place_for_each(self) -> bool:
-        """Whether there are enough sequences for every session to have a checkpoint.
+        """Whether there are enough llama.cpp sequence ids for every session to have a checkpoint.
 
-        A follow-up turn or a session being exported shares another session's checkpoints.
+        A session that shares another's checkpoints, such as a follow-up turn or a session being exported, needs no id
+        for one.
         """
         seen: set[StateCheckpoint] = set()
         needed = 0

@@ -26,10 +26,11 @@ _LAST_CACHE: Final = b"cache_s"
 
 
 class DeferringKv(RecurrentKv):
-    """A KV cache that can defer updates to its recurrent states (`updates.py`).
+    """A KV cache that can postpone updating its recurrent states until draft tokens are verified (`updates.py`).
 
-    `Pass.undoable` may be used only if ``defers`` is true. That requires supported operators and at least one attention
-    layer, because llama.cpp would otherwise demand that each pass continue exactly where the last one ended.
+    A pass may request that (`Pass.undoable`) only if ``defers`` is true. The model must use supported recurrent
+    operators and have an attention layer. Without one, llama.cpp demands that each pass continue exactly where the last
+    one ended.
     """
 
     skips_layers = True
@@ -47,7 +48,7 @@ class DeferringKv(RecurrentKv):
         return sum(updates.nbytes for updates in self._updates.by_sequence.values())
 
     def deferred(self, sequence: int | None) -> Updates | None:
-        """Return a sequence's deferred updates. The sequence can be rolled back to any of their positions."""
+        """Return the recurrent state updates not yet applied to a sequence, or None. Their tokens can still be rolled back."""
         return None if sequence is None else self._updates.by_sequence.get(sequence)
 
     def undo(self, sequence: int, start: int) -> None:

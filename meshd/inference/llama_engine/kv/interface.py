@@ -37,7 +37,11 @@ class SegmentKv(Protocol):
         ...
 
     def fit_pass(self, rows: int, outputs: int) -> None:
-        """Raise the context's batch size to fit a pass, which may move weights off a GPU. Raises Busy."""
+        """Enlarge the llama.cpp context's batch size, if necessary, for a pass of ``rows`` tokens and ``outputs``
+        outputs.
+
+        The larger compute buffers may push weights off a GPU. Raises Busy if memory is short.
+        """
         ...
 
     def run(self, what: Pass, part: GraphPart, rows: Array, wanted: list[bool]) -> Array:

@@ -29,7 +29,10 @@ class _Logging(Protocol):
 
 
 class KvMemory:
-    """Keeps the KV pools of ``segments`` within ``kv_bytes``. Every token takes one cell, whose size ``cost`` gives."""
+    """Keeps the KV caches of a stage's ``segments`` within a budget of ``kv_bytes``.
+
+    Each token occupies one KV cell, and ``cost`` gives the size of a cell.
+    """
 
     def __init__(self, plan: StagePlan, segments: Segments, cost: TokenCost, kv_bytes: int) -> None:
         self.plan = plan
@@ -38,12 +41,13 @@ class KvMemory:
         self.kv_bytes = kv_bytes
         self.sequences = Sequences(range(DROPPED_SEQUENCE + 1, plan.sequences - 1), segments.forget)
         self._most_cells = plan.cells_in(kv_bytes, cost)
-        # The output hidden states (boundary logs) of these sessions are accounted for separately (see
-        # `extra_log_bytes`).
+        # These sessions stop before the model's last layer, so they log their output hidden states for failover. Those
+        # logs are charged separately (see `extra_log_bytes`).
         self._front_parts = weakref.WeakSet[_Logging]()
-        self._log_cells = 0  # Those boundary logs use the memory of this many cells.
-        self._lent_cells = 0  # The memory of this many cells is lent to another engine.
-        self._standby_cells = 0  # The memory of this many cells is reserved for replicated KV caches.
+        self._log_cells = 0  # The logged hidden states take as much memory as this many KV cells.
+        self._lent_cells = 0  # Another engine on this node may use this much of the budget, counted in KV cells.
+        # This much of the budget, counted in KV cells, is reserved for replicas of other nodes' KV caches.
+        self._standby_cells = 0
 
     def charge_for(self, tokens: int) -> int:
         """Return the bytes of the KV budget that a session of ``tokens`` is charged.
@@ -119,16 +123,18 @@ class KvMemory:
         This implements `worker.stage.PooledStage.limit_caches`.
         """
         lent_bytes = max(0, self.kv_bytes - limit_bytes)
-        # Round the lent memory down, so that the pool keeps a cell for every token of the admitted sessions.
+        # Round down the memory given to other engines, so that the pool keeps a cell for every token of the admitted
+        # sessions.
         self._lent_cells = GRAIN * math.floor(self._grains_in(lent_bytes))
         outside_cells = GRAIN * math.ceil(self._grains_in(lent_bytes + standby_bytes))
         self._standby_cells = outside_cells - self._lent_cells if standby_bytes else 0
         self._limit_pools()
 
     def make_space_for_logs(self) -> None:
-        """Shrink the KV pools' budget by the memory that boundary logs use.
+        """Reduce the KV pools' size limit by the memory of the hidden states that sessions log for failover.
 
-        Charging a log to its session is not enough, because a pool keeps the memory of finished sessions.
+        Charging that memory to the sessions is not enough to stay within the budget, because a pool does not shrink
+        when a session finishes.
         """
         cells = GRAIN * -(-self._logs_bytes // (GRAIN * self.cost.lasting_bytes))
         if cells != self._log_cells:
@@ -152,7 +158,7 @@ class KvMemory:
         self._shrink_above(self._most_cells - self._log_cells)
 
     def shrink_to_limit(self) -> None:
-        """Shrink the KV pools if they occupy memory that has been lent to another engine through `limit`."""
+        """Shrink the KV pools if they occupy memory that `limit` has assigned to another engine."""
         if self._lent_cells:
             self._shrink_above(self._most_cells - self._log_cells - self._lent_cells)
 

@@ -171,7 +171,7 @@ class PlainKv(SegmentKv):
         self.pool.context.share(sequence, self._passing, start, end)
         self.pool.context.share(
             DROPPED_SEQUENCE, self._passing, 0, 0
-        )  # This excludes the recurrent state from the export.
+        )  # Sharing from a sequence without recurrent state clears that state, so that only KV is exported.
         data = self.pool.context.read_sequence(self._passing)
         self.pool.context.forget(self._passing)
         if (found := form.split(data, start, end - start)) is not None:

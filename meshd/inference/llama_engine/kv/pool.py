@@ -32,7 +32,9 @@ from meshd.inference.llama_engine.library import Context
 from meshd.system import device
 from meshd.vocabulary import MB
 
-DROPPED_SEQUENCE: Final = 0  # This reserved sequence holds the cells of dropped tokens. It never has a recurrent state.
+# The KV cells of removed tokens are assigned to this reserved sequence id, so that llama.cpp does not reuse them before
+# the pool is compacted. The sequence never has a recurrent state.
+DROPPED_SEQUENCE: Final = 0
 # A new KV pool starts with at most this many cells, each of which holds one token.
 INITIAL_CELLS: Final = 2048
 # By default, a forward pass has at most this many tokens. The value matches llama.cpp's attention tile size.
@@ -41,8 +43,8 @@ GRAIN: Final = 256  # llama.cpp rounds the KV cache size up to a multiple of thi
 UNLIMITED_CELLS: Final = 1 << 30
 _GROW_THRESHOLD: Final = 0.75  # A pool grows when more than this fraction of it is needed.
 _NEAR_LIMIT_FRACTION: Final = (
-    # A pool above this fraction of the budget counts as using all of it, because it leaves too little memory for
-    # replicated KV caches.
+    # A KV pool that would grow beyond this fraction of its limit grows to the full limit, because the remainder would
+    # be too small for replicated KV caches.
     0.8
 )
 _GROWTH_FACTOR: Final = 1.5  # A resized pool gets this many times the cells that it needs.
@@ -248,7 +250,7 @@ class Pool:
             pieces = [list(self._read(move)) for move in moves]
             for move in moves:
                 self._remove(move)
-            # llama.cpp writes into the first free cells, which now follow those that were moved before.
+            # llama.cpp fills the lowest free cells first, so writing the data back closes the gaps and keeps the order.
             for move, data in zip(moves, pieces, strict=True):
                 self._write(move, data)
 
@@ -306,7 +308,8 @@ class Pool:
         of KV cells.
         """
         context, passing, states = self.context, self._shape.passing, {}
-        self._compact()  # Compact first, because this pool stays in use if the disk is full.
+        # Compact before writing, so that the current pool is still usable if the write fails on a full disk.
+        self._compact()
         for sequence in (*self._serials, *self._checkpoints) if self._shape.recurrent else ():
             context.share(sequence, passing, 0, 0)
             data = context.read_sequence(passing).tobytes()

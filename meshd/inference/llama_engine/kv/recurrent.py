@@ -12,7 +12,8 @@ from meshd.inference.worker.copying_stage import Bytes
 class RecurrentKv(PlainKv):
     """A KV cache with one recurrent state per sequence, in addition to the cells of the attention layers."""
 
-    # Every recurrent layer must run, because it also moves other sessions' states when their order changes.
+    # A pass cannot skip layers, because llama.cpp reorders all sessions' recurrent states as it runs each layer. A
+    # skipped layer would keep the old order.
     skips_layers = False
 
     def snapshots(self, sequence: int, _position: int, /) -> dict[int, Bytes]:

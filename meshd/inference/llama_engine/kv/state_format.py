@@ -27,8 +27,8 @@ from meshd.errors import EngineFailed
 from meshd.inference.worker.copying_stage import Bytes
 from meshd.inference.worker.stage import Array
 
-# The sample token, from which llama.cpp's state format is inferred, has this position. The value is recognisable
-# because it differs from every other number in a cell's record.
+# meshd infers llama.cpp's state format by serialising one token at this position. The value is easy to find in the
+# output, because it differs from every other number in a KV cell's record.
 SAMPLE_POSITION: Final = 2
 # Every serialised state starts with a header of this size.
 _PREFIX_BYTES: Final = 8
@@ -41,7 +41,9 @@ _HALF: Final = np.dtype("<u2")
 class _Tensor:
     block: int
     head: bytes
-    at: int  # This is the byte offset within one token of the block's KV data, or within its recurrent snapshot.
+    # The tensor's data starts at this byte offset within one token's KV for the layer, or within the layer's recurrent
+    # state.
+    at: int
     size: int
     transposed: bool = False  # The V cache is transposed on a GPU without flash attention.
 
@@ -130,7 +132,8 @@ class SequenceFormat:
         for tensor in self._states:
             at += _TENSOR_HEADER_BYTES + tensor.size
             parts[tensor.block].append(data[at - tensor.size : at])
-        # Only each block's last tensor is large. The small ones are copied out, because moving it overwrites them.
+        # The tensors are rearranged within ``data``, where moving a layer's large last tensor would overwrite the small
+        # ones. Copy the small ones out first.
         parts = {block: [*map(np.copy, tensors[:-1]), tensors[-1]] for block, tensors in parts.items()}
         found, at = dict[int, Bytes](), 0
         for block, tensors in parts.items():

@@ -50,7 +50,7 @@ class LlamaState:
         # The log of output hidden states starts at this position. A session restored from a replicated KV cache may
         # lack the earlier ones.
         self.log_from = 0
-        # `Sequences` requires this attribute and the next on every session.
+        # Only recurrent models use the next two attributes, but the sequence id allocator reads them on every session.
         self.checkpoints: list[StateCheckpoint] = []
         self.guesses_from: int | None = None
         self._memory = memory
@@ -67,8 +67,8 @@ class LlamaState:
 
     def reserve(self, tokens: int) -> None:
         self._wanted = max(self._wanted, tokens)
-        # Record the layer at which the session enters this stage. Doing it here excludes stateless calls, which never
-        # reserve memory.
+        # Record that a session starts in the middle of this stage's layers, so that the stage can later split its
+        # layers there. Stateless calls never reserve memory, so they are not recorded.
         if self.layers.start > self._memory.plan.layers.start:
             self._memory.segments.entered = self.layers.start
 
@@ -268,10 +268,10 @@ class RecurrentState(LlamaState):
         return max((each.position for each in self.checkpoints if each.position <= end), default=0)
 
     def _keep_if_due(self, position: int, item: Item, *, alone: bool, guesses: bool) -> None:
-        """Checkpoint llama.cpp's current state, which is at ``position``, if a checkpoint is due before ``item``.
+        """Save the current recurrent state, which is at ``position``, if a checkpoint is due before the step ``item``.
 
-        Batched sessions take fewer checkpoints, because each one moves the state and forces the batch to gather it
-        again.
+        A session that shares its batch (``alone`` is false) is checkpointed less often. Each checkpoint moves its state
+        to another cell, after which llama.cpp must make the batch's states contiguous again.
         """
         lone_answer = alone and item.start >= item.whole_prompt_len
         spacing = DECODE_CHECKPOINT_SPACING if lone_answer else PASS_ROWS
@@ -286,7 +286,7 @@ class RecurrentState(LlamaState):
 
 
 class DeferringState(RecurrentState):
-    """A recurrent session that defers updates, so it can roll back to any draft token or to the token before them."""
+    """A session that postpones its recurrent state updates, so that rejected draft tokens are rolled back for free."""
 
     defers = True
 
@@ -320,10 +320,10 @@ class DeferringState(RecurrentState):
 
 
 class RedoingState(RecurrentState):
-    """A recurrent session that saves the inputs of its draft tokens for recomputation.
+    """A session with recurrent layers that handles a rejected draft token by recomputing the accepted ones.
 
-    Truncating it among those tokens sets ``overshot``. The next step then rebuilds the state from the previous
-    checkpoint and the saved inputs.
+    It saves the inputs of its draft tokens. A rejection sets ``overshot``, and the next step then replays those inputs
+    from the previous checkpoint.
     """
 
     redoes = True

@@ -16,7 +16,7 @@ from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.kv.pool import Pool, PoolShape
 from meshd.inference.llama_engine.library import Context
 
-_ONLY_SEQUENCE: Final = 0  # This is the id of the context's only sequence.
+_ONLY_SEQUENCE: Final = 0  # The llama.cpp context holds one session at a time, always under this sequence id.
 
 
 class SwappingPool(Pool):
@@ -30,11 +30,12 @@ class SwappingPool(Pool):
 
     def __init__(self, new_context: Callable[[int], Context], shape: PoolShape, most_cells: int, folder: Path) -> None:
         super().__init__(new_context, shape, most_cells, folder)
-        self._tokens: dict[int, int] = {}  # This dict and the next two are keyed by sequence id.
+        # These three dicts map a sequence id to its token count, its serialised state and its checkpoint data.
+        self._tokens: dict[int, int] = {}
         self._saved: dict[int, Array] = {}
         self._partial: dict[int, Array] = {}
         self._present: int | None = None
-        # This counts the rows appended since the sliding window was last at the start of its ring buffer.
+        # This counts the tokens appended since the sliding window was last moved to the start of its ring buffer.
         self._appended = 0
 
     @property
@@ -46,8 +47,8 @@ class SwappingPool(Pool):
         (sequence,) = set(sequences)
         self._swap_in(sequence)
         if self._shape.attention_span and self._appended + len(sequences) > self.context.rows:
-            # Attention sums in cell order, so the ring buffer must never wrap. Saving and restoring the window moves it
-            # back to the start.
+            # The ring buffer must never wrap around, because attention sums in storage order and would then round
+            # differently. Saving and restoring the window moves it back to the start.
             self._restore(self.context.read_sequence(_ONLY_SEQUENCE, partly=True), partly=True)
         return [_ONLY_SEQUENCE] * len(sequences)
 

@@ -80,9 +80,9 @@ class DeferredUpdates:
 
     @contextmanager
     def passing(self, what: Pass) -> Iterator[None]:
-        """Track updates for a pass inside this ``with`` block.
+        """Manage the deferred recurrent state updates during the forward pass that runs in this ``with`` block.
 
-        If the pass fails, a sequence keeps its pending updates only if its state is still valid.
+        If the pass fails, a sequence keeps its pending updates only if its recurrent state is still valid.
         """
         self._defers = bool(what.undoable)
         self._sessions = []
@@ -110,7 +110,10 @@ class DeferredUpdates:
         return self._recurrences[place]
 
     def apply_due(self, cells: StateCells) -> None:
-        """Apply the updates that can no longer be rolled back. This cannot be aborted, so all layers stay consistent."""
+        """Apply the deferred updates of accepted tokens to the recurrent states.
+
+        The computation cannot be aborted, because that would leave the layers at different positions.
+        """
         for index, session in enumerate(self._sessions):
             for recurrence, inputs in session.due.inputs.items():
                 recurrence.advance(cells.state(recurrence.cache, index)[recurrence.part], inputs)

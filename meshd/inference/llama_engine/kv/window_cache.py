@@ -28,7 +28,8 @@ from meshd.models.sizes.kv_budget import REWIND_TOKENS
 
 # The cache starts with space for this many tokens, and never shrinks below that.
 _INITIAL_SLOTS: Final = 2048
-_DROPPED: Final = -1  # This slot number marks a dropped position. The attention kernel skips it.
+# This slot number marks a token that has left the sliding window and been freed. The attention kernel skips it.
+_DROPPED: Final = -1
 # This pattern matches the name of a llama.cpp K or V cache tensor, and captures its layer number.
 _CACHE: Final = re.compile(rb"cache_[kv]_l(\d+)")
 
@@ -106,16 +107,20 @@ class WindowCache:
             self._slots[sequence] = slots[:start]
 
     def mark(self, sequence: int, position: int) -> None:
-        """Add a cache breakpoint that retains the window at ``position``. Forks of the sequence inherit it."""
+        """Keep the sliding window at ``position``, so that later prompts can resume there (a cache breakpoint).
+
+        Sequences that are forked from this one inherit the breakpoint.
+        """
         self._marks[sequence] = with_marks(self.marks_of(sequence), position)
 
     def marks_of(self, sequence: int) -> Marks:
         return self._marks.get(sequence, ())
 
     def slide(self, sequence: int, checkpoints: Iterable[int] = ()) -> None:
-        """Free a sequence's slots, except for the windows at its end, cache breakpoints and ``checkpoints``.
+        """Free the KV entries that have left a sequence's sliding window.
 
-        Each window keeps `REWIND_TOKENS` extra tokens before it.
+        The windows at its cache breakpoints and ``checkpoints`` are kept too. Each window keeps `REWIND_TOKENS` extra
+        tokens, to allow a short rollback.
         """
         slots, start = self._slots_of(sequence), 0
         for end in sorted({*checkpoints, *self.marks_of(sequence), len(slots)}):
@@ -271,7 +276,10 @@ class WindowCache:
         return {block: sum(self._values[name][:, 0].nbytes for name in names) for block, names in self._blocks.items()}
 
     def stretch_end(self, sequence: int, start: int, end: int) -> int:
-        """Return the end, at most ``end``, of the run of positions from ``start`` that are all cached or all dropped."""
+        """Return the first position after ``start`` at which a sequence's tokens change between cached and freed.
+
+        Returns ``end`` if there is no such change before it.
+        """
         dropped = self._slots[sequence][start:end] == _DROPPED
         return start + int(np.argmax(dropped != dropped[0]) or len(dropped))
 

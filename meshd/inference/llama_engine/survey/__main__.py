@@ -40,9 +40,10 @@ from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.gguf.writer import Part
 from meshd.vocabulary import LayerRange
 
-# These are the candidate values of `Survey.stride`, the period in layers at which the model's structure repeats.
+# The analysis tests whether the model's structure repeats every 1, 2 or 4 layers (`Survey.stride`).
 _STRIDES: Final = (1, 2, 4)
-# These are the token ids with which graphs are traced. Shards use zeros, because they receive no real token ids.
+# The full model's graph is traced with `_TOKENS` as input. Shards are traced with zeros, because they receive no real
+# token ids.
 _TOKENS, _NO_TOKENS = (1, 2), (0, 0)
 # Cache sizes are measured with this many KV cells. At this size, even a cache that stores only every fourth token is a
 # whole number of allocation units.
@@ -84,7 +85,7 @@ class _Surveyor:
             layers = whole.fingerprints(output, range(self._count), range(self._count)) if output else []
         yield uncut
         if embedding and output:
-            # llama.cpp aborts on Llama 4 if the stride is smaller.
+            # Llama 4 is tested only in groups of four layers, because llama.cpp aborts on smaller groups.
             strides = (4,) if self._config["model_type"] == "llama4" else _STRIDES
             cuts = (replace(uncut, stride=n, embedding=embedding, output=output) for n in strides if n < self._count)
             if (found := next((cut for cut in cuts if self._holds(cut, layers)), None)) is not None:
@@ -102,7 +103,8 @@ class _Surveyor:
             if (proposed := crossings.division()) is None or not proposed.cuts:
                 return
             cut = replace(uncut, stride=1, embedding=crossings.embedding, output=crossings.output)
-            # As a last resort, every layer keeps its original index within a slice.
+            # Try three ways of sharding: as proposed, with per-layer scale factors restored, and with every layer
+            # keeping its original index in its shard.
             tried = (proposed, replace(proposed, factors=crossings.factors()), replace(proposed, lead=self._count))
             for division in dict.fromkeys(tried):
                 if self._division_holds(replace(cut, division=division), division, whole):
@@ -160,7 +162,7 @@ class _Surveyor:
     def _fingerprints(
         self, survey: Survey, division: Division, layers: LayerRange, graph: GraphTrace
     ) -> dict[int, int | None]:
-        """Return the fingerprints of the slice's indivisible layer ranges and output head, keyed by first layer."""
+        """Return the graph hashes of the output head and of each indivisible range in ``layers``, keyed by first layer."""
         layout = layout_of(self._facts(survey).values, layers)
         passages = RangePortFinder(survey, division, layers, layout, self._config["hidden_size"])
         ranges = [(piece.start, piece.end) for piece in division.pieces(self._count) if layers.covers(piece)]

@@ -26,7 +26,7 @@ _LAST: Final = "h_nextn"  # llama.cpp gives the last layer's output this name if
 _NUMBERED: Final = re.compile(r"(\w+)-(\d+)")
 # This pattern matches a graph node's name if it has no layer number and was not generated automatically.
 _PLAIN: Final = re.compile(r"(?!node_)[\w.]+")
-# This is llama.cpp's name for the graph input that holds the token ids.
+# llama.cpp gives this name to the graph input that holds the token ids.
 _IDS: Final = b"inp_tokens"
 
 

@@ -24,11 +24,14 @@ from meshd.inference.llama_engine.library_log import logged
 from meshd.inference.llama_engine.weights.slices import GgufSlice
 from meshd.models.gguf.architectures import Survey
 
+# llama.cpp gives this name to the output of the final norm, which feeds the output head.
 _FINAL_NORM: Final = "result_norm"
 # By default, graphs are traced in a context with this many KV cells and sequences.
 _CELLS, _SEQUENCES = 256, 2
 _INPUT: Final = 1  # This is ggml's tensor flag for a graph input.
-_CACHE: Final = 0  # ggml reports this usage for buffers that hold neither weights nor activations.
+# ggml reports this ``ggml_backend_buffer_usage`` for buffers that hold neither weights nor activations, which
+# identifies the caches.
+_CACHE: Final = 0
 # This pattern extracts the layer numbers from llama.cpp's log of creating its sliding-window cache.
 _WINDOWED: Final = re.compile(r"llama_kv_cache: layer +(\d+): dev")
 
@@ -54,7 +57,8 @@ def traced(
         with contextlib.closing(context):
             yield GraphTrace(context.record(tokens), len(tokens), set(map(int, windowed)), model.span)
             if not own_caches:
-                # Test partial sharing, which the KV pool relies on. llama.cpp aborts here for some cache types.
+                # Test that sequences can share part of a cache, which prefix caching needs. If they cannot, llama.cpp
+                # aborts here instead of during a request.
                 context.share(0, 1, 1, 2)
 
 

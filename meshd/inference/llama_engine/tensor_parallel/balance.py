@@ -15,18 +15,20 @@ from collections import deque
 from statistics import median
 from typing import Final
 
-SHARES: Final = (0.05, 0.4, 0.9)  # These are the partner's minimum, initial and maximum fractions of a matmul.
+# The tensor-parallel partner computes a fraction of each matmul. The tuple gives its minimum, initial and maximum.
+SHARES: Final = (0.05, 0.4, 0.9)
 MIN_GAIN: Final = 0.05  # Splitting must save this fraction of the baseline time to justify using the partner's CPU.
-# These are the initial and maximum credit, which is the time that splitting has saved. The unit is the time of one
-# unsplit matmul.
+# The time saved by splitting matmuls accumulates as credit, and splitting pauses when the credit falls below zero. The
+# tuple gives the initial and maximum credit, as multiples of one unsplit matmul's time.
 CREDITS: Final = (4.0, 20.0)
-# These are the shortest and the longest pause in splitting matmuls. The pause doubles each time, and resets when the
-# credit reaches its maximum.
+# When splitting matmuls does not pay off, it pauses for a time within these bounds. The pause doubles each time, and
+# resets when the credit reaches its maximum.
 PAUSES_S: Final = (1.0, 120.0)
 # The baseline is the median time of this many unsplit matmuls.
 _BASELINE_SAMPLES: Final = 5
 _BASELINE_INTERVAL: Final = 32  # A new baseline is measured after this many split matmuls.
-# This is the measured overhead of running a matmul outside the graph, which the baseline timings include too.
+# Running a matmul outside the ggml graph adds this measured overhead. It is charged to splitting, because the baseline
+# is also timed outside the graph and would otherwise hide it.
 _GRAPH_EXIT_OVERHEAD_S: Final = 0.0001
 # The partner's fraction grows by this much after each matmul for which the leader did not have to wait.
 _FRACTION_STEP: Final = 0.015
@@ -62,7 +64,7 @@ class Balance:
         alone_s = median(self._alone)
         change = -min(_MAX_FRACTION_STEP, max(_FRACTION_STEP, waited_s / alone_s / 8)) if waited_s else _FRACTION_STEP
         self.share = min(SHARES[2], max(SHARES[0], self.share + change))
-        # The loss is capped, because a larger one means that this device itself stalled.
+        # A slow matmul costs at most one unit of credit, because a longer delay means that this device itself stalled.
         saved = max(-1.0, 1.0 - MIN_GAIN - (took_s + _GRAPH_EXIT_OVERHEAD_S) / alone_s)
         self._credit, self._count = self._credit + saved, self._count + 1
         if self._credit < 0.0:

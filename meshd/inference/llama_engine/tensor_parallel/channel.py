@@ -22,8 +22,9 @@ from msgspec import Meta, Struct
 from meshd.errors import BadFrame
 from meshd.links.codec import Position
 
-MAX_BYTES: Final = 32 << 20  # This is the maximum message size, which must be enough for the logits of a whole batch.
-# This is the size of a Poly1305 authentication tag.
+# A message may have at most this size, which must be enough for the logits of a whole batch.
+MAX_BYTES: Final = 32 << 20
+# Encryption appends a Poly1305 authentication tag of this size to each message.
 _TAG_BYTES: Final = 16
 # Each socket read asks for this many bytes, which is below the size at which malloc maps new memory every time.
 _READ_BYTES: Final = 96 << 10

@@ -58,7 +58,7 @@ class PackedWeights(LibraryWeights):
         with disk_errors(self._folder):
             self._packed = self._pack(context.nodes)
         inexact: set[str] = set()
-        for rows in (2, 1):  # Some layers use a different graph for a single row.
+        for rows in (2, 1):  # Inspect both batch sizes, because some layers use a different graph for a single token.
             inexact |= self._packed.inexact(context.record([0] * rows).values())
         return inexact
 

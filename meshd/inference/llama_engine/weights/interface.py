@@ -39,9 +39,9 @@ class SegmentWeights(Protocol):
         """
 
     def finish_loading(self, _context: Context, /) -> set[str]:
-        """Do the loading steps that need the graph of an empty context, such as packing.
+        """Finish the parts of loading that need the compute graph, such as repacking. The context must still be empty.
 
-        Returns the operators and weight types that meshd's kernels, if used, leave to llama.cpp.
+        If meshd's kernels are used, this returns the operators and weight types that fall back to llama.cpp's kernels.
         """
         return set()
 

@@ -38,15 +38,18 @@ from meshd.models.gguf.writer import Part
 from meshd.system import device
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
+# A pointer takes this many bytes.
 _WORD: Final = ctypes.sizeof(_ADDRESS)
 # In llama.cpp's model struct, the tensor list is at most this many bytes before the parameters. Only containers and
 # timestamps come in between.
 _LIST_WITHIN_BYTES: Final = 512
 # These are the possible sizes in words of a (string, pointer) pair, which vary by C++ standard library.
 _PAIR_WORDS: Final = range(2, 11)
-_MODEL_CAP_BYTES: Final = 1 << 20  # This bounds searches in ``struct llama_model``, which is far smaller.
-_WEIGHTS: Final = 1  # This is a value of ``ggml_backend_buffer_usage``.
-# A tensor can be used in place if it is aligned to this many bytes, because the kernels use unaligned vector loads.
+# A search for a field of ``struct llama_model`` gives up after this many bytes. The struct is far smaller.
+_MODEL_CAP_BYTES: Final = 1 << 20
+_WEIGHTS: Final = 1  # This ``ggml_backend_buffer_usage`` value marks a buffer that holds weights.
+# A memory-mapped tensor is used without a copy if it is aligned to this many bytes. Stricter alignment is unnecessary,
+# because the kernels use unaligned vector loads.
 _VALUE_ALIGNMENT: Final = 4
 # At most this fraction of the free memory is pinned, because the OS cannot reclaim pinned pages.
 _MAX_PINNED_FRACTION: Final = 0.5
@@ -214,7 +217,11 @@ class ModelWeights:
         return []
 
     def _warn_unpinned(self, cause: str) -> None:
-        """Record a warning and also log it, because a long context can cause a reload well after start-up."""
+        """Warn that the weights in RAM could not be pinned.
+
+        The warning is also logged, because a long context can cause a reload after the start-up warnings have been
+        reported.
+        """
         warning = f"the layers in RAM are not in pinned memory, so the GPU processes prompts more slowly: {cause}"
         self.warnings.append(warning)
         _log.warning("%s", warning)
@@ -265,7 +272,7 @@ class _Span(NamedTuple):
 
 
 def _adjoining(spans: list[_Span]) -> list[list[_Span]]:
-    """Group the spans into contiguous runs. No run crosses files, because each file starts with a header."""
+    """Group the address ranges ``spans`` into contiguous runs. No run crosses files, because each file starts with a header."""
     runs: list[list[_Span]] = []
     for span in sorted(spans, key=lambda span: span.start):
         if not runs or runs[-1][-1].end != span.start:

@@ -26,7 +26,8 @@ from meshd.system.disk import ReadPieces, read_cached, read_once
 
 # Weights larger than this fraction of free memory are not kept in the page cache, as two copies would not fit.
 _PAGE_CACHE_FRACTION: Final = 0.45
-# Embedding lookups read this tensor from the file, even if it is also copied as the output head.
+# This tensor is always left in the page cache, because embedding lookups keep reading it from the file even if the
+# output head has its own copy.
 _EMBEDDING_TABLE: Final = "token_embd.weight"
 
 
@@ -78,7 +79,10 @@ class WeightReader:
         return packed
 
     def check(self, tensor: TensorInfo) -> None:
-        """Verify a tensor that is used in place. This also warms the page cache, except for an on-demand lookup table."""
+        """Verify a memory-mapped tensor by reading it.
+
+        This also loads it into the page cache, unless it is the per-layer embedding table, which is paged in on demand.
+        """
         for _ in self._read(tensor, read_once if tensor.name == f"{TABLE}.weight" else read_cached):
             pass
 

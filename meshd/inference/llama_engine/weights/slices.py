@@ -49,6 +49,7 @@ from meshd.models.gguf.writer import Part, write_gguf
 from meshd.models.storage.store import SLICE_FILES, ModelStore
 from meshd.vocabulary import LayerRange
 
+# llama.cpp requires an embedding table, so a shard that does not need one gets a dummy with this many tokens.
 PLACEHOLDER_VOCAB_SIZE: Final = 32
 # A placeholder tensor uses the first of these types whose block size divides its row length.
 _SMALLEST_TYPES: Final = [TYPES[name] for name in ("IQ1_S", "Q4_0", "F16")]

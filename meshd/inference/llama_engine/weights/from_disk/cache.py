@@ -27,7 +27,8 @@ from meshd.vocabulary import MB
 Load = Callable[[Stripe, int, Array], None]
 """A function that reads one stripe (a range of rows) of one weight matrix into a buffer."""
 
-# This many chunks are prefetched. Memory for more would save just as much time if it were used as cache.
+# At most this many uncached chunks of weights are prefetched. More buffers would gain nothing over using their memory
+# as cache.
 PREFETCH_CHUNKS: Final = 2 * READERS
 # The cache's budget is rounded down to a multiple of this size.
 _SPACE_STEP_BYTES: Final = 4 * MB
@@ -42,9 +43,10 @@ def buffer_bytes(stripe: Stripe) -> int:
 
 
 def allot(dense: Sequence[Stripe], experts: Sequence[Stripe], space_bytes: int) -> dict[Stripe, int]:
-    """Divide ``space_bytes`` of weight cache, and return how many chunks of each stripe stay in memory.
+    """Divide ``space_bytes`` of cache among the stripes (row ranges) of the weight tensors.
 
-    A dense stripe that is cached under one budget is also cached under any larger one.
+    Returns how many matrices each stripe may cache: 0 or 1 for ``dense`` weights, which have priority, and a number of
+    experts for the others. A dense stripe that is cached under one budget is also cached under any larger one.
     """
     quotas = dict.fromkeys((*dense, *experts), 0)
     for _, stripe in sorted(enumerate(dense), key=lambda numbered: numbered[0] * _GOLDEN % 1):
@@ -68,7 +70,7 @@ class _Loading:
 
 @dataclass(slots=True)
 class _StripeCache:
-    """An LRU cache of one stripe's weights, keyed by matrix index, with the least recently used first."""
+    """An LRU cache for one row range (stripe) of a weight tensor, with one entry for each matrix or expert."""
 
     quota: int = 0
     kept: OrderedDict[int, _Loading] = field(default_factory=OrderedDict)
@@ -179,7 +181,7 @@ class WeightCache:
         self._experts = _ReadAhead(self._start, self._shelves, largest_bytes)
         # These dense (non-expert) weights are prefetched in this order, repeating for every pass.
         self._order: Sequence[Stripe] = ()
-        self._taken = 0  # The current pass has consumed this many stripes of `_order`.
+        self._taken = 0  # The current forward pass has consumed this many entries of `_order`.
 
     def resize(self, space_bytes: int) -> None:
         """Set the cache's memory budget. This must not be called during a pass."""
@@ -200,7 +202,7 @@ class WeightCache:
         self._taken = 0
 
     def next_dense(self) -> Array:
-        """Return the next dense chunk, which is valid until the next call."""
+        """Return the next chunk of the dense (non-expert) weights. The buffer is valid until the next call."""
         self._taken += 1
         return self._dense.take()
 

@@ -25,7 +25,7 @@ from meshd.inference.llama_engine.weights.from_disk.cache import WeightCache
 from meshd.inference.llama_engine.weights.from_disk.tensors import Stripe
 from meshd.system import device
 
-# This is the name of the token embedding table.
+# GGUF files store the token embedding table under this name.
 _TABLE: Final = b"token_embd.weight"
 
 

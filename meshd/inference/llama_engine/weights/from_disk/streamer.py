@@ -52,7 +52,7 @@ class DiskNotes(Struct):
 
     checksums: Checksums = field(default_factory=dict)
     streamed: dict[str, dict[str, bool]] = field(default_factory=dict)
-    answer_rows: int = 0  # This is the decode batch size (`LlamaStage.answer_rows`), or 0 before calibration.
+    answer_rows: int = 0  # Calibration chose this decode batch size. The value is 0 before calibration.
 
 
 class WeightStreamer:
@@ -86,7 +86,7 @@ class WeightStreamer:
         self._packed: dict[TensorInfo, Part] = {}
         stripes = (stripe for stripes in self._tensors.stripes.values() for stripe in stripes)
         self.cache = WeightCache(self._load, max(map(buffer_bytes, stripes)))
-        self.held_bytes = 0  # This is the total size of the tensors that are not streamed.
+        self.held_bytes = 0  # The tensors that stay in memory, instead of being streamed, take this many bytes.
 
     def take_over(
         self, piece: GgufSlice, layers: LayerRange, backend: CpuBackend, threads: int
@@ -149,7 +149,8 @@ class WeightStreamer:
             model = stack.enter_context(contextlib.closing(Model(empty)))
             context = Context(model, cells=GRAIN, sessions=1, rows=PASS_ROWS, threads=1, kv_type=F16, backend=backend)
             stack.callback(context.close)
-            for rows in (2, 1):  # Some layers use a different graph for a single row.
+            # Inspect both batch sizes, because some layers use a different graph for a single token.
+            for rows in (2, 1):
                 for node in context.record([0] * rows).values():
                     for name, use in self._uses(node, stored):
                         uses.setdefault(name, set()).add(use)

@@ -59,7 +59,7 @@ class Stripe:
         return self.rows * self.row_bytes
 
     def start_of(self, matrix: int) -> int:
-        """Return the file offset of this stripe in matrix number ``matrix``."""
+        """Return the file offset at which this range of rows starts in the tensor's matrix number ``matrix``."""
         return self.tensor.start + (matrix * _height(self.tensor) + self.first) * self.row_bytes
 
 
@@ -120,7 +120,7 @@ class CheckedTensors:
             raise self._damage(damaged)
 
     def piece(self, stripe: Stripe, matrix: int) -> memoryview:
-        """Return a verified chunk, which is valid until this thread's next read."""
+        """Read the rows ``stripe`` of one matrix and verify their checksum. The result is valid until this thread's next read."""
         data = self._read(stripe, matrix)
         number = matrix * stripe.siblings + stripe.number
         (expected,) = _CHECKSUM.unpack_from(self._checksums[stripe.tensor.name], number * _CHECKSUM.size)

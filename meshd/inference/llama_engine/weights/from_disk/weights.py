@@ -33,7 +33,8 @@ class DiskWeights(SegmentWeights):
         return self._held.finish_loading(context)
 
     def rules(self, what: Pass, /) -> list[NodeRule]:
-        if what.dry:  # A dry pass ignores its results, so it can use the placeholder zeros.
+        # A dry pass only allocates KV cells and discards its output, so no weights need to be read from disk.
+        if what.dry:
             return self._held.rules(what)
         return [self._products(singly=what.matmul is not None), *self._held.rules(what)]
 
