@@ -14,11 +14,12 @@ from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from typing import Final
 
-# This is the short name of meshd's small built-in model.
+# meshd's small built-in model has this short name in the catalog.
 BUILT_IN: Final = "smollm2-135m"
 GGUF_SUFFIX: Final = "-GGUF"
-# A draft model that shares a processor with its target model must be at least this many times smaller. A draft token
-# then costs a sixth of a normal token, which pays off at an acceptance rate of two thirds.
+# A draft model that runs on the same CPU or GPU as its target model must be at least this many times smaller. A draft
+# token then costs at most a sixth of a normal token, so speculative decoding pays off at an acceptance rate of two
+# thirds.
 _MIN_DRAFT_SIZE_RATIO: Final = 6
 
 
@@ -29,26 +30,26 @@ class CatalogEntry:
     name: str
     repository: str  # This repository holds the GGUF, or the checkpoint if `checkpoint_mb` is set.
     gguf_mb: int
-    capabilities: Sequence[str]  # These are capability names as in Ollama's /api/show, such as "vision".
-    # This is the size of the vision projector. It is downloaded with the GGUF, but the model can run without loading
-    # it.
+    capabilities: Sequence[str]  # Capabilities are named as in Ollama's /api/show, for example "vision".
+    # The vision projector adds this much to the GGUF download. The model can run without loading the projector.
     projector_mb: int = 0
-    # This is the default GGUF quantisation. It is empty for an embedding model's checkpoint, which is always converted
-    # to a 16-bit GGUF.
+    # A pull uses this GGUF quantisation by default. It is empty for an embedding model's checkpoint, which is always
+    # converted to a 16-bit GGUF.
     quantisation: str = ""
-    # This is the size of the 16-bit safetensors checkpoint for torch. If it is set, `repository` holds that checkpoint,
-    # and the GGUF is in a second repository whose name ends in ``-GGUF``.
+    # This size is set if the model has a 16-bit safetensors checkpoint for torch. `repository` then holds that
+    # checkpoint, and the GGUF is in a second repository whose name ends in ``-GGUF``.
     checkpoint_mb: int = 0
     # This is false if the model has no ``-GGUF`` repository, in which case meshd converts the checkpoint to a GGUF.
     published: bool = True
     aliases: Sequence[str] = ()
     context: int = 0
-    licence: str = ""  # This is the licence identifier used on Hugging Face.
-    # This is the short name of a draft model, which has the same vocabulary and at most a fifth of the size.
+    licence: str = ""  # The licence is given by its Hugging Face identifier.
+    # The catalog model with this short name can be used as the draft model for speculative decoding. It has the same
+    # vocabulary and is at most a fifth of the size.
     draft: str = ""
     # This names a repository that provides the multi-token prediction (draft) head if the model's file lacks it.
     head: str = ""
-    note: str = ""  # This is a short description, which only the recommended models (`MENU`) have.
+    note: str = ""  # Only the recommended models (`MENU`) have this short description.
     only_whole: bool = False  # If this is true, the GGUF cannot be sharded, so it must fit on one device.
     tried: bool = False  # This is true if the model was tested with its real weights.
 
@@ -71,13 +72,17 @@ class CatalogEntry:
         return self.gguf_mb if gguf else self.checkpoint_mb or self.gguf_mb
 
     def gguf_names(self, quantisation: str) -> tuple[str, ...]:
-        """Return the name of the published GGUF, if any, and the name of a GGUF that meshd converted."""
+        """Return the names under which this model's GGUF with the given quantisation may be stored.
+
+        If a separate ``-GGUF`` repository is published, the name based on it comes before the name based on
+        `repository`.
+        """
         own = f"{self.repository}:{quantisation}" if quantisation else self.repository
         beside = self.checkpoint_mb and self.published
         return (f"{self.repository}{GGUF_SUFFIX}:{quantisation}", own) if beside else (own,)
 
 
-# These hold the parsed ``catalog.toml`` and its entries, keyed by short name.
+# ``catalog.toml`` is parsed once, on import, and its entries are indexed by short name.
 _FILE: Final = tomllib.loads((pkgutil.get_data("meshd.models", "catalog.toml") or b"").decode())
 _ROWS: Final = {row["name"]: CatalogEntry(**row, note=_FILE["menu"].get(row["name"], "")) for row in _FILE["model"]}
 

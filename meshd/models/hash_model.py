@@ -16,10 +16,10 @@ from meshd.errors import UsageError
 from meshd.models.formats.manifest import DIGEST_CHARS
 from meshd.vocabulary import MB, ModelSpec
 
-# This is the synthetic model's context length in tokens.
+# The synthetic test model has a context length of this many tokens.
 CONTEXT: Final = 8192
-VOCAB: Final = 256  # This is the vocabulary size, since each token is one byte.
-ROW_BYTES: Final = 16  # This is the size of one token's hidden state, which is a hash digest.
+VOCAB: Final = 256  # The vocabulary has one token for each byte value.
+ROW_BYTES: Final = 16  # One token's hidden state is a hash digest of this size.
 DTYPE: Final = "hash"
 LAYERS_CAP: Final = 10_000
 KV_BYTES: Final = 16  # Each layer caches one digest per position.
@@ -54,9 +54,9 @@ class HashModel:
 
     @property
     def spec(self) -> ModelSpec:
-        """Return the synthetic model's spec for election, routing and the API.
+        """The synthetic test model's spec, as used for layer placement, routing and the API.
 
-        ``layer_mb`` simulates the weight size, token ids are bytes, and there is no EOS token.
+        Each layer has a simulated size of ``layer_mb``. Token ids are bytes, and there is no EOS token.
         """
         return ModelSpec(
             name=self.name,

@@ -128,9 +128,10 @@ def spellings_of(given: str, known: Iterable[str]) -> list[str]:
 
 
 def exact_model(given: str, known: Iterable[str]) -> str | None:
-    """Return the model name to delete for ``given``: an exact match, the only match of `spellings_of`, or None.
+    """Return the model name that a request to delete ``given`` refers to, or None.
 
-    ``known`` must include deleted names. Otherwise deleting ``poet`` twice would delete ``Poet``.
+    An exact match is preferred. Otherwise there must be exactly one name that differs only in spelling, such as letter
+    case. ``known`` must include deleted names, or else deleting ``poet`` a second time would match and delete ``Poet``.
     """
     names = set(known)
     if exact := _exactly(given, names):
@@ -167,12 +168,19 @@ def deletion_hint(given: str, known: Collection[str]) -> str:
 
 
 def is_imported(name: str) -> bool:
-    """Return whether a model is stored under a catalog short name, which means that it was imported from a file."""
+    """Return whether a stored model's name shows that the model was imported from a local file.
+
+    Downloaded models are stored under their Hugging Face names, so apart from the built-in model, only imports have a
+    catalog short name.
+    """
     return name.partition("@")[0] != BUILT_IN and is_short_name(name)
 
 
 def is_outranked(name: str, in_use: Collection[str]) -> bool:
-    """Return whether an imported model's short name resolves to another model among the names ``in_use`` in the room."""
+    """Return whether a locally imported model's short name already refers to a different model in the cluster.
+
+    ``in_use`` lists the cluster's model names.
+    """
     return is_imported(name) and find_model(name, in_use) not in (None, name)
 
 

@@ -20,7 +20,7 @@ from meshd.models.storage.store import ModelStore
 
 MAX_PRESETS: Final = 256
 MAX_CHARS: Final = 100_000  # This limits the combined length of a preset's system prompt and messages.
-# This is the upper limit for a record's timestamp, and also for a seed.
+# A preset's timestamp and its sampling seed may not exceed this value.
 _MAX_STAMP: Final = 1 << 62
 # The presets are saved in this file in the store's root folder.
 _FILE: Final = "presets.json"
@@ -48,7 +48,7 @@ class Parameters(Struct, frozen=True, omit_defaults=True):
 
 
 class Example(Struct, frozen=True):
-    """A message that comes before every conversation."""
+    """An example chat message that is inserted at the start of every conversation."""
 
     role: Literal["system", "user", "assistant"]
     content: str = ""

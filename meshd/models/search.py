@@ -35,7 +35,7 @@ class SearchHit:
     size_mb: int | None
     engine: str
     capabilities: Sequence[str]
-    stored_as: str = ""  # This is the model's name in meshd's store, if it is there.
+    stored_as: str = ""  # If meshd's store has the model, it is stored under this name.
 
 
 def on_device(words: Sequence[str], store: ModelStore) -> Iterator[SearchHit]:

@@ -65,7 +65,8 @@ def is_remembered(given: str) -> bool:
 def to_remember(name: str, given: str, before: Mapping[str, str]) -> str:
     """Return the display name to save for the model ``name`` after a user typed ``given``.
 
-    Typing the full name keeps a previously typed Hub host prefix.
+    If the user once typed the name with a host prefix such as ``hf.co/``, typing it without the prefix does not remove
+    it.
     """
     short = label(name, given)
     if short != name:

@@ -65,10 +65,10 @@ def assemble(
     draft_head = stored.manifest.draft_head if stored else None
 
     def begin(folder: Path) -> None:
-        """Finalise the config and tokenizer files, and fetch the projector and the draft head.
+        """Finalise the config and tokenizer files, and fetch the vision projector and the draft head.
 
-        These sidecars are fetched before the weights. They may be byte ranges of the weight files, and are then
-        verified by the hashes of those files.
+        The projector and the head may be read from byte ranges of the weight files. Fetching them first lets the later
+        hash check of those files verify these ranges too.
         """
         nonlocal projector, draft_head
         settle(folder)
@@ -210,6 +210,7 @@ def _flushing(files: Collection[Path]) -> Iterator[None]:
     try:
         flushes = disk.map(system.flush, files)
         yield
-        list(flushes)  # Errors must be raised now, because a later flush would not report them again.
+        # Collecting the results raises any write error now. The OS would not report it again on a later flush.
+        list(flushes)
     finally:
         disk.shutdown(cancel_futures=True)

@@ -60,7 +60,7 @@ def carry_over(old: Path, new: Path, *, adds_a_name: bool) -> list[str]:
 
 
 def _take_weights(old: Path, new: Path) -> None:
-    """Link or copy into ``new`` the weights that only ``old`` has, since they may be the last copy."""
+    """Link or copy the weight files that the folder ``new`` lacks from the folder ``old``, so that none is lost."""
     if not old.is_dir():
         return
     brought = read_checkpoint(new)

@@ -40,7 +40,7 @@ ARCHITECTURES: Final = ("qwen35", "qwen35moe", "qwen3next", "glm4moe")
 Their head is one attention block after the final norm. Tests compare the output for each architecture with llama.cpp's.
 """
 
-# These architectures are always trained with a draft head, so a file without one deserves a warning.
+# These architectures are always trained with a draft head, so a pull warns if the model's files have none.
 _TRAINED_WITH_HEAD: Final = ("qwen35", "qwen35moe")
 # A draft head's tensors whose names have these suffixes must be stored as F32.
 _ALWAYS_F32: Final = ("norm.weight", ".bias", "output_scale.weight", "rope_freqs.weight")
@@ -159,7 +159,10 @@ class _HeadSearch:
         return tensors
 
     def _write(self, keys: Mapping[str, tuple[str, Any]], block: dict[str, GgufTensor], stage: str) -> None:
-        """Write the head's tensors as a GGUF. The bytes depend on these arguments alone, so all devices get the same hash."""
+        """Write the draft head's tensors (``block``) and metadata (``keys``) to a GGUF file.
+
+        The output is deterministic, so the file has the same hash on every device.
+        """
         total = sum(each.size_bytes for each in block.values())
         self._context.store.require_space(total)
         parts = [Part(name, TYPES[each.kind], each.shape, each.pieces) for name, each in sorted(block.items())]

@@ -43,7 +43,7 @@ class FoundModel:
     gguf: bool = True
     repository: str = ""  # The repository and commit are set only for models in the Hugging Face cache.
     commit: str = ""
-    capabilities: tuple[str, ...] = ()  # These are inferred without reading the weights.
+    capabilities: tuple[str, ...] = ()  # The capabilities are inferred without reading the weights.
     ollama: OllamaModel | None = None
     # These are the expected file hashes from LM Studio's download history. The other programs name their files by hash.
     hashes: Mapping[Path, str] = field(default_factory=dict)
@@ -95,7 +95,8 @@ def find_elsewhere(given: str, *, quantised: bool) -> FoundModel | None:
         checkpoint = _in_repository(row.repository, [model for model in found if not model.gguf])
         return replace(checkpoint, name=BUILT_IN) if checkpoint and row.name == BUILT_IN else checkpoint
     same = _in_repository((hub_names(typed) or (typed,))[0], found)
-    if same or typed.lower() == BUILT_IN:  # The built-in name always refers to the original publisher's weights.
+    # The name of meshd's built-in model must not resolve to another publisher's weights, so only an exact match counts.
+    if same or typed.lower() == BUILT_IN:
         return same
     ollamas = [model for model in found if model.owner == OLLAMA and _is_same_ollama_name(typed, model.name)]
     ollamas.sort(key=lambda model: model.name.lower() != typed.lower())

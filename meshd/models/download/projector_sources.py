@@ -28,7 +28,8 @@ from meshd.models.sources.source import FilesBeside
 # These are the projector quantisations to choose, best first. High precision comes first, because a vision encoder
 # suffers more from quantisation than a language model does.
 _PREFERRED_QUANTISATIONS: Final = ("F16", "BF16", "Q8_0", "F32")
-# These projector types report CLIP's embedding size, not the model's.
+# The output size of these vision projector types cannot be checked against the language model's hidden size, because
+# their metadata gives CLIP's embedding size instead.
 _TYPES_WITHOUT_OUTPUT_SIZE: Final = (
     None,
     "mlp",

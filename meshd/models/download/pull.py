@@ -88,7 +88,8 @@ class PullOptions:
     quantize: str | None = None  # If this is set, a checkpoint is converted to a GGUF with this quantisation.
     update: Update = Update.LOCAL
     reuse: bool = False  # If this is true, local files that are unchanged since their import are not read again.
-    # If this is true, the pull does not ask the Hub whether a model that it replaces could be downloaded again.
+    # A pull that replaces a model normally asks the Hub whether the old model could be downloaded again, before
+    # deleting it. If this is true, the Hub is not asked.
     offline: bool = False
     # If this is true, local weights are not scanned for the zero-filled holes of an incomplete download.
     allow_zeros: bool = False
@@ -99,9 +100,11 @@ class PullHooks:
     """The callbacks through which a pull reports to its caller and lets it check the model."""
 
     progress: Progress = lambda *_: None
-    # This reports the model's limitations before the weights are transferred.
+    # This callback receives warnings, such as the model's limitations, which are reported before the weights are
+    # transferred.
     warn: Callable[[str], None] = lambda _: None
-    log: Callable[[str], None] = lambda _: None  # This reports each deletion of a replaced model.
+    # This callback receives a message whenever the pull deletes a model that it has replaced.
+    log: Callable[[str], None] = lambda _: None
     accept: Accept | None = None
     try_out: TryOut | None = None
     advise: Advise | None = None
@@ -195,7 +198,11 @@ class _Pull:
     # --- choosing the source ------------------------------------------------------------------------------------------
 
     def by_name(self, name: str, found: FoundModel | None) -> StoredModel:
-        """Pull a model by name, trying the store first, then another program's ``found`` model, then the hub."""
+        """Pull a model by name from the first place that has it.
+
+        meshd's store is tried first, then the model ``found`` in another program such as Ollama, and then the Hugging
+        Face Hub.
+        """
         stored = self.store.find(self.store.name_of(name))
         if stored and (found or is_short_name(name)) and is_import(stored, name):
             if self.options.variant is None and (current := self._current_import(stored, found)):
@@ -329,7 +336,8 @@ class _Pull:
                     self._discard_download(source)
                 raise
             if fingerprint and (self.options.reuse or self.options.variant is None):
-                with suppress(OSError):  # Saving the fingerprint is only an optimisation.
+                # A write error is ignored, because the saved fingerprint only avoids importing unchanged files again.
+                with suppress(OSError):
                     # If the source changed during the pull, the old fingerprint may not describe the model.
                     if source.fingerprint() == fingerprint:
                         self.store.receipt(fingerprint).write_bytes(model.spec.digest.encode())
@@ -341,7 +349,10 @@ class _Pull:
             downloads.discard(self.store.downloads.path(self.context.download_key(source)))
 
     def _take_once(self, source: Source, receipt: Path) -> StoredModel:
-        """Import local files, unless the ``receipt`` file shows that the stored model was built from them."""
+        """Import a model from local files, or reuse the stored model if it was built from the same files.
+
+        The file ``receipt`` holds the digest of the model that an earlier import of these files produced.
+        """
         held = self.store.find(source.name) if receipt.is_file() else None
         is_their_copy = held is not None and receipt.read_bytes() == held.spec.digest.encode()
         return self._install(source.opened(self.context), held if is_their_copy else None, seeks_new=False)
@@ -402,9 +413,10 @@ class _Pull:
         return held
 
     def _is_usable(self, held: StoredModel, source: Source) -> bool:
-        """Return whether a stored model is usable without its source.
+        """Return whether the stored model ``held`` has the requested weights, so that nothing needs to be fetched.
 
-        A reused model is not hashed here, because the node verifies it before loading.
+        With the ``reuse`` option, a model imported from local files is not hashed here, because the node verifies it
+        before loading.
         """
         if self.options.reuse and source.local and self.options.variant is None:
             with suppress(MeshdError):

@@ -35,9 +35,9 @@ class _ProgressRecord(msgspec.Struct):
 
 
 class SharedProgress:
-    """A progress callback that calls ``show``.
+    """A progress callback that forwards each update to ``show`` and shares it with other processes.
 
-    While `turn` holds the lock, it also writes the progress to a file for waiting pulls.
+    While this pull holds the download lock (see `turn`), its progress is written to a file that waiting pulls read.
     """
 
     def __init__(self, show: Progress) -> None:
@@ -62,7 +62,8 @@ class SharedProgress:
             self._note = _ProgressRecord(name)
             self._file = file
             with contextlib.suppress(OSError):
-                file.touch()  # The file is created only here, because the store's disk may disappear later.
+                # Later writes never create the file, so they cannot recreate it if the model store's disk is removed.
+                file.touch()
             self._write(file)
             try:
                 yield

@@ -26,10 +26,9 @@ _GENERIC_NAME_PARTS: Final = re.compile(r"mmproj|mtp|model|[^a-z0-9]")
 
 
 class SidecarSource(ABC):
-    """The base class for fetching one kind of optional model file (sidecar), such as a vision projector, from
-    ``source``.
+    """The base class for fetching one kind of optional model file (sidecar), such as a vision projector.
 
-    ``CURE`` is the advice shown to the user if that file is missing and the source does not have it either.
+    ``CURE`` is the advice shown to the user if that file is missing and the model's ``source`` does not have it either.
     """
 
     SIDECAR: ClassVar[Sidecar]
@@ -41,7 +40,10 @@ class SidecarSource(ABC):
 
     @abstractmethod
     def bring(self, model: Path, folder: Path) -> SidecarRecord | None:
-        """Put the sidecar file for the ``model`` folder into ``folder``, if the source has one."""
+        """Fetch the optional file for the model stored at ``model`` into ``folder``, and return its hash and size.
+
+        Returns None if the source has no such file.
+        """
 
     def complete(self, model: StoredModel, layers: LayerRange | None, *, seeks_new: bool) -> StoredModel:
         """Fetch this sidecar file for a stored model if its manifest lists the file but its folder lacks it.
@@ -60,7 +62,7 @@ class SidecarSource(ABC):
             except (LocalError, ModelNotFound):
                 if wanted is not None:
                     raise
-                return model  # A stored model can be verified even if its source is unavailable.
+                return model  # The manifest does not list this optional file, so an unreachable source is not an error.
             if found is None or (wanted not in (None, found) and not seeks_new):
                 if wanted is not None:
                     self._context.warn(
@@ -87,7 +89,10 @@ def is_alone(model: str, names: Iterable[str]) -> bool:
 
 
 def name_similarity(name: str, model: str) -> int:
-    """Score how well a sidecar's file name matches a model's file name. Returns -1 if it names another model."""
+    """Score how well the name of an optional file, such as a vision projector, matches a model's file name.
+
+    Returns -1 if the file is named after another model.
+    """
     theirs, own = _family(name), _family(model)
     return len(theirs) if theirs in own or own in theirs else -1
 

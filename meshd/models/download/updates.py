@@ -12,7 +12,7 @@ from meshd.models.storage.store import StoredModel
 class Update(Enum):
     """Selects where a pull looks for a newer version of a model that is already stored."""
 
-    LOCAL = auto()  # The pull checks only other programs' stores.
+    LOCAL = auto()  # The pull looks for a newer version only in other programs on this device, such as Ollama.
     ANYWHERE = auto()  # The pull also checks the Hugging Face Hub.
     # This is like `ANYWHERE`, but if the model is up to date, the pull does not verify it or fetch missing files.
     ONLY = auto()

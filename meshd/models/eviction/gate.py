@@ -19,7 +19,7 @@ class LayerFile:
     size_bytes: int
     is_finished: bool = True
     is_in_use: bool = False
-    promised_by: str = ""  # This is the name of the peer that promised to keep a copy.
+    promised_by: str = ""  # If this is set, it names a peer that has promised not to delete its own copy of the file.
     is_at_hub: bool = False
 
     @property

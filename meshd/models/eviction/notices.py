@@ -33,7 +33,7 @@ def post(folder: Path, names: Collection[str], token: str) -> None:
 
 
 def is_posted(folder: Path, names: Iterable[str], token: str) -> bool:
-    """Return whether any of these files has an eviction notice with this token."""
+    """Return whether any of these files has an eviction notice (a marker of intent to delete) tagged with ``token``."""
     with disk_errors(folder):
         return any(_notice(folder / name, token).exists() for name in names)
 
@@ -53,12 +53,17 @@ def take_down(folder: Path, names: Collection[str]) -> None:
 
 
 def carry_out(folder: Path, going: Iterable[LayerFile], token: str) -> Iterator[LayerFile]:
-    """Delete and yield the files chosen for eviction. A complete file is skipped if its eviction notice was removed."""
+    """Delete the files in ``going``, and yield each deleted file.
+
+    A complete file is skipped if its eviction notice (a marker file) is gone, because removing the notice cancels the
+    deletion.
+    """
     with disk_errors(folder), backup.changing(folder):
         for file in going:
             notice = _notice(file.path, token)
             if notice.exists() or not file.is_finished:
-                # The notice is deleted last, because `take_down` skips the lock if it finds no notice.
+                # The notice file is deleted last. While it exists, a concurrent `take_down` waits for the folder's
+                # lock, and so cannot return in the middle of this deletion.
                 delete_own(file.path.parent, [file.path, spare_mark(file.path), notice])
                 yield file
         os.utime(folder.parent)  # Daemons watch this timestamp to detect changes to the store.

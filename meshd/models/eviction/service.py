@@ -62,8 +62,8 @@ class _Candidates:
     files: list[LayerFile]
     hub_has_failed: bool = False
     is_replaced: bool = False
-    # This is another model with the same weights. If it is set, peers are asked to keep its files instead of those of
-    # `model`.
+    # If this is set, it is another model with the same weights, and peers' copies of its files count as copies of the
+    # files of `model`.
     twin: StoredModel | None = None
 
     @property
@@ -131,10 +131,9 @@ class Evictor:
             await self._evict(candidates, short_bytes, f"to free space for layers {layers}", asks_hub=may_pull)
 
     async def former_spares(self, folder: Path, *, but: Sequence[LayerRange]) -> None:
-        """Delete the layer files in ``folder`` that were stored only for failover (spares), if a peer promises to keep
-        them.
+        """Delete the layer files in ``folder`` that were stored only for failover (spares).
 
-        The layer ranges in ``but`` are not deleted.
+        A file is deleted only if a peer promises to keep its own copy. The layer ranges in ``but`` are not deleted.
         """
         async with self._one_at_a_time:
             if (model := (await self._models()).get(folder)) is not None:
@@ -142,11 +141,11 @@ class Evictor:
                 await self._evict(spares, None, "that no spare needs any more", asks_hub=False)
 
     async def ground_for_replaced(self, kept: str, name: str) -> str:
-        """Return the reason why a replaced model may be deleted, or "" if it may be the last copy.
+        """Return the reason why a model that was replaced by another may be deleted, or "" if it may be the last copy.
 
-        ``kept`` is the model's current name, and ``name`` is its old name. This call also evicts layers fetched from
-        peers, if peers promise to keep them. The device that pulled the model never relies on such promises, so that
-        the last copy is a complete one.
+        ``kept`` is the model's current name, and ``name`` is its old name. If this device got its layers from peers,
+        the call also deletes them, provided that peers promise to keep their own copies. The device that originally
+        pulled the model skips that step, so that one complete copy remains.
         """
         facts = await in_store_thread(replaced.examine, self._store, kept, name)
         former = await in_store_thread(self._store.find, kept)
@@ -161,10 +160,10 @@ class Evictor:
         return (await in_store_thread(replaced.examine, self._store, kept, name)).ground
 
     async def _evict_whole(self, model: StoredModel, successor: StoredModel | None) -> None:
-        """Delete all layers of a replaced model if peers promise to keep them all, or else raise StoreFull.
+        """Delete all layers of a replaced model if peers promise to keep their own copies, or else raise StoreFull.
 
-        All nodes do this at once, and a node that makes a promise cancels its own eviction, so it can take several
-        rounds.
+        All nodes try this at the same time, and a node cancels its own deletion when it promises a peer to keep a file.
+        The deletion is therefore retried after random delays.
         """
         is_twin = successor is not None and await in_store_thread(replaced.differs_only_in_template, model, successor)
         for round_ in range(_MAX_EVICTION_ROUNDS):
@@ -206,7 +205,7 @@ class Evictor:
         return done
 
     async def _prove(self, candidates: Sequence[_Candidates], wanted_bytes: int, token: str, *, asks_hub: bool) -> None:
-        """Ask peers and then the Hub to confirm other copies, until ``wanted_bytes`` may be evicted."""
+        """Ask peers and then the Hub whether they have the candidate files, until ``wanted_bytes`` can be deleted safely."""
 
         def lacking_bytes() -> int:
             return wanted_bytes - total_bytes(evictions(_files(candidates), None))
@@ -268,7 +267,8 @@ async def _under_notice(candidates: Sequence[_Candidates]) -> AsyncIterator[str]
         yield token
     finally:
         for folder, names in noticed.items():
-            with trio.CancelScope(shield=True), suppress(MeshdError):  # A leftover notice is harmless.
+            # Cleanup errors are ignored, because a marker file that is left behind does no harm.
+            with trio.CancelScope(shield=True), suppress(MeshdError):
                 await trio.to_thread.run_sync(notices.take_down, folder, names)
 
 

@@ -346,7 +346,7 @@ class TensorPlan:
     """A tensor to write: its header entry and a lazy source of its little-endian bytes, in chunks."""
 
     name: str
-    dtype: str  # This is a safetensors dtype name, such as BF16 or F32.
+    dtype: str  # The dtype is named as in safetensors, for example BF16 or F32.
     shape: tuple[int, ...]
     size_bytes: int
     load: Callable[[], Iterable[bytes]]

@@ -141,8 +141,9 @@ def make_manifest(
         count = len(folder.anatomy.layers)
         survey = Survey((kv_values(folder.config, folder.config["hidden_size"]),) * count, (0,) * count)
     spec = read_spec(folder, name, "", survey)
-    # The sharding description is left out of the digest if earlier releases can run the model, so that they compute the
-    # same digest. They cannot run models that need per-session caches.
+    # If earlier releases can run this model unsharded, its digest must equal the one that they compute, so the
+    # description of its shard boundaries is left out of the digest. This does not apply to models that need a separate
+    # cache per session (`own_caches`), which those releases cannot run.
     divided = survey is not None and survey.division is not None and not survey.own_caches
     return Manifest(
         spec=replace(spec, digest=digest_of(config, tokenizer, records, spec.dtype, None if divided else survey)),

@@ -24,8 +24,8 @@ from meshd.models.gguf.architectures import GgufFacts, Survey, facts_of
 from meshd.vocabulary import ModelSpec
 
 MANIFEST_FILE: Final = "meshd-manifest.json"
-# These are the manifest's format versions. Each kind of model has its own, so that releases which cannot run the model
-# reject its manifest. Format 1 is used for a safetensors checkpoint.
+# Each kind of model has its own manifest format version, so that releases which cannot run the model reject its
+# manifest. Format 1 is used for a safetensors checkpoint.
 FORMAT: Final = 1
 # Format 2 is used for a GGUF model.
 GGUF_FORMAT: Final = 2
@@ -68,10 +68,13 @@ class SidecarRecord:
 class Provenance:
     """A model's origin, kept for updates: its Hub revision, its files' ETags, and the user's overrides."""
 
-    revision: str = ""  # This is the branch, tag or commit that the user chose. "" tracks main.
+    # Updates follow this branch, tag or commit, which the user chose. An empty string means the main branch.
+    revision: str = ""
     # These are the ETags of the source files on the Hub, with "" for a file that did not exist.
     etags: dict[str, str] = field(default_factory=dict)
-    own: tuple[str, ...] = ()  # These are the parts that the user supplied: "template" or "projector".
+    # This lists the files that the user overrode: "template" for the chat template, "projector" for the vision
+    # projector.
+    own: tuple[str, ...] = ()
     # This is true if the Hub's hash or the user confirmed that the local source files are complete, so that runs of
     # zeros are not treated as an unfinished download.
     trusts_zeros: bool = False
@@ -86,13 +89,13 @@ class Manifest:
     config_sha256: str
     tokenizer_sha256: str
     tensors: Mapping[str, TensorRecord]
-    revision: str = ""  # This is the source commit, if the model came from the Hub.
+    revision: str = ""  # A model from the Hugging Face Hub records the commit that it was downloaded from.
     projector: SidecarRecord | None = None
     survey: Survey | None = None
     draft_head: SidecarRecord | None = None
     origin: Provenance | None = None
-    # If this is true, the model is shardable (its survey has a `Division`), but it keeps the digest of its unsharded
-    # form (see `forms.py`).
+    # This is true for a shardable model that earlier releases can run only unsharded. Its digest ignores the shard
+    # boundaries, so that all releases compute the same digest (see `forms.py`).
     divided: bool = False
 
     @property
@@ -193,7 +196,7 @@ def format_of(manifest: Manifest) -> int:
 def write_manifest(folder: Path, manifest: Manifest) -> None:
     """Write the manifest into a folder that is not installed yet."""
     given = {key: value for key, value in asdict(manifest).items() if value is not None}
-    del given["divided"]  # The format number encodes this field.
+    del given["divided"]  # This field is not written, because the manifest's format number already implies its value.
     document = {"format": format_of(manifest), **given}
     (folder / MANIFEST_FILE).write_bytes(json.dumps(document, indent=1, sort_keys=True).encode())
 

@@ -48,15 +48,16 @@ from meshd.vocabulary import ModelSpec
 # tokens and untrained padding. Special ids (EOS, BOS, added tokens) are skipped, except that each prompt starts with
 # BOS. Without BOS, Gemma amplifies every rounding error.
 
-# This is the full number of reference (golden) prompts.
+# Reference outputs are recorded for this many fixed test prompts, unless the file would be too large.
 PROMPTS: Final = 12
-# Fewer prompts are recorded if the qspec file would exceed this size, because earlier releases reject a larger file
-# from a peer.
+# Fewer prompts are recorded if the file of reference outputs would exceed this size, because earlier releases reject a
+# larger file from a peer.
 QSPEC_CAP_BYTES: Final = 256 << 20
 # A model with this many bytes of weights counts as slow to record: computing its reference outputs takes over five
 # seconds on a PC.
 _SLOW_BYTES = 500 << 20
-_MIN_PROMPTS: Final = 5  # At least this many prompts are recorded, because verifying a node once uses this many.
+# Reference outputs are recorded for at least this many prompts, because one check of a node's outputs uses this many.
+_MIN_PROMPTS: Final = 5
 # This is added to the file's estimated size, for the header, token ids and noise values.
 _OVERHEAD_BYTES: Final = 1 << 20
 MIN_PROMPT_TOKENS: Final = 9
@@ -121,10 +122,11 @@ FORMAT: Final = "meshd qspec 1"
 _REVISION: Final = "2"
 # A file with more prompts than this is rejected.
 PROMPTS_CAP: Final = 64
-# This is the size of one float32 value.
+# Each stored value is a float32 of this size.
 _VALUE_BYTES: Final = 4
 TEMPORARY_QSPEC_FILE: Final = f".{QSPEC_FILE}.new"
-REFUSED: Final = 1  # The recording process exits with this status if the model itself fails.
+# The subprocess that records the reference outputs exits with this status if the model itself is at fault.
+REFUSED: Final = 1
 DISK_FULL: Final = 73  # The recording process exits with this status if the disk is full (EX_CANTCREAT).
 
 
@@ -136,16 +138,17 @@ def notes_of(draft: Path) -> Path:
 def noise_of(draft: Path, boundary: int) -> Path:
     """Return the path of the file that holds the quantisation noise measured for the layers before ``boundary``.
 
-    Recording the later layers of the unfinished qspec file ``draft`` needs these measurements.
+    The file is stored next to ``draft``, the unfinished file of reference outputs. It is needed to continue the
+    recording with the later layers.
     """
     return draft.with_suffix(f".{boundary}")
 
 
 @dataclass(frozen=True, slots=True)
 class RecordedPrompt:
-    """A golden prompt and what the model predicts for it.
+    """A fixed test prompt and the model's reference predictions for it.
 
-    ``argmax[p]`` and ``margin[p]`` belong to the logits after position p.
+    ``argmax[p]`` is the greedy token after position p, and ``margin[p]`` is the gap between the top two logits there.
     """
 
     ids: tuple[int, ...]

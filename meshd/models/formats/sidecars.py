@@ -65,7 +65,7 @@ SIDECARS: Final = {sidecar.file: sidecar for sidecar in (PROJECTOR, DRAFT_HEAD)}
 
 
 def sidecars_of(manifest: Manifest) -> dict[Sidecar, SidecarRecord]:
-    """Return the sidecars that a manifest names, with their records."""
+    """Return the optional files, such as a vision projector, that a manifest lists, each with its hash and size."""
     return {sidecar: record for sidecar in SIDECARS.values() if (record := sidecar.record_in(manifest))}
 
 

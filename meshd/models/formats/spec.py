@@ -63,7 +63,7 @@ _EMBEDDING_NAMES: Final = (
     "tok_embeddings",
     "embeddings",
     "embedding",
-    "token_embd",  # This is the name in a GGUF.
+    "token_embd",  # GGUF files use this name for the embedding matrix.
 )
 # This matches name components of the tensors that are used after the last layer.
 _TAIL_PART: Final = re.compile(r"norm|ln_f|layernorm_f|project_out|^head$")
@@ -312,8 +312,9 @@ def read_spec(folder: ModelFolder, name: str, digest: str, survey: Survey | None
             for layer, size in enumerate(known)
         ),
         embed_bytes=embed_bytes,
-        # A tied head counts as the full `embed_bytes`, including position embeddings, because a node that holds both
-        # the first and last layer subtracts exactly that amount.
+        # If the output head is tied to the embedding, its size includes all of `embed_bytes`, even position embeddings.
+        # A node that holds both the first and the last layer subtracts `embed_bytes` to avoid counting the matrix
+        # twice, so the two amounts must match.
         head_bytes=tail_bytes + (embed_bytes if anatomy.tied else 0),
         tied=anatomy.tied,
         kv_bytes_per_token_layer=ceil(values * DTYPES[dtype].kv_bytes),

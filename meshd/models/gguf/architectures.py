@@ -34,20 +34,21 @@ SECTION: Final = "gguf"
 class Architecture:
     """How llama.cpp treats the layers of one architecture."""
 
-    embedding: str = "embd"  # This is the name of the first layer's input in llama.cpp's graph.
+    embedding: str = "embd"  # llama.cpp's compute graph uses this name for the first layer's input tensor.
     # If this is N, then by default every Nth layer has full attention, and the others use a sliding window.
     window: int = 0
     # If this is N, then by default every Nth layer has full attention, and the others are recurrent.
     recurrent: int = 0
-    stride: int = 1  # This is the period of a layer pattern that is hard-coded in llama.cpp.
-    fewest: int = 1  # This is the minimum number of layers that llama.cpp will load.
+    stride: int = 1  # llama.cpp hard-codes a pattern of layer types that repeats after this many layers.
+    fewest: int = 1  # llama.cpp refuses to load a model with fewer layers than this.
     # llama.cpp recognises one model variant by this layer count, so each shard of that variant is padded to the same
     # count.
     whole: int = 0
     large: int = 0  # The model variant with this many layers uses a different attention scale.
-    output: str = "l_out"  # This is the name of a layer's output in the graph, without the layer number.
-    # This is the name of the embedding lookup in llama.cpp's graph. It is set if llama.cpp, rather than meshd, computes
-    # the first layer's input from the token embeddings.
+    # llama.cpp's compute graph uses this name, followed by the layer number, for each layer's output tensor.
+    output: str = "l_out"
+    # If llama.cpp, rather than meshd, computes the first layer's input from the token embeddings, this names the
+    # embedding lookup in its compute graph.
     lookup: str = ""
     uncut: bool = False  # If this is true, the model cannot be sharded, and its layers need the token ids.
 
@@ -103,12 +104,13 @@ QUIRKS: Final[Mapping[str, Quirks]] = {
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """The results of inspecting a model in llama.cpp, for models not in the architecture table.
+    """The cache sizes and sharding rules found by loading a model in llama.cpp, if `ARCHITECTURES` does not cover it.
 
-    The manifest stores them. For each layer, ``cached`` is the number of KV cache values per token, and ``states`` is
-    the size in bytes of a session's recurrent state. ``span`` is the window size of the layers in ``windowed``.
-    ``stride`` is 0 if the model cannot be sharded. ``own_caches`` means that llama.cpp cannot share part of a cache, so
-    each session has its own. The other fields match those of `Architecture`, and ``division`` extends them.
+    The model's manifest stores these results. For each layer, ``cached`` is the number of KV cache values per token,
+    and ``states`` is the size in bytes of a session's recurrent state. ``span`` is the sliding window size of the
+    layers in ``windowed``. ``stride`` is 0 if the model cannot be sharded. ``own_caches`` means that llama.cpp cannot
+    share part of a cache, so each session has its own. ``division`` describes the shard boundaries of a model that
+    needs extra rules. The other fields match those of `Architecture`.
     """
 
     cached: tuple[Size, ...]
@@ -134,7 +136,8 @@ _SURVEY: Final = "meshd.survey"  # `GgufFacts.values` stores the model's inspect
 _WINDOW_PATTERN_KEY: Final = "attention.sliding_window_pattern"
 _RECURRENT_LAYERS_KEY: Final = "attention.recurrent_layers"
 _DENSE_LAYERS_KEY: Final = "leading_dense_block_count"
-_INDEXED_RATIO: Final = 4  # DeepSeek V4 layers with this token compression ratio have an indexer.
+# DeepSeek V4 layers whose KV cache compression ratio has this value also have a sparse-attention indexer.
+_INDEXED_RATIO: Final = 4
 # This matches the GGUF keys whose lists do not have one entry per layer.
 _NOT_BY_LAYER: Final = re.compile(r"\.rope\.dimension_sections\Z|\.(ple|engram)\.")
 _SOFTMAX, _SIGMOID = 1, 2  # These are llama.cpp's ids for the expert gating functions.
@@ -158,10 +161,10 @@ def listed(metadata: Metadata) -> Architecture | None:
 
 
 def architecture_of(metadata: Metadata) -> Architecture:
-    """Return a model's sharding rules, from `ARCHITECTURES` or from the results of inspecting it in llama.cpp
-    (`Survey`).
+    """Return a model's sharding rules.
 
-    Raises ModelRefused if neither is available.
+    The rules come from inspecting the model in llama.cpp (`Survey`) or from the `ARCHITECTURES` table. Raises
+    ModelRefused if neither is available.
     """
     if (survey := metadata.get(_SURVEY)) is not None:
         return Architecture(
@@ -198,7 +201,7 @@ def layer_count(metadata: Metadata) -> int:
 def stride_of(metadata: Metadata) -> Stride:
     """Return the layers at which a pipeline stage may begin, as a step size or as explicit layer numbers.
 
-    A stage that began elsewhere would have to compute placeholder layers for every token.
+    To begin elsewhere, a stage would have to be padded with dummy layers that llama.cpp computes for every token.
     """
     rules, count = architecture_of(metadata), layer_count(metadata)
     if (division := division_of(metadata)) is not None:
@@ -342,8 +345,9 @@ def why_no_q8(metadata: Metadata) -> str:
     uneven = [width for _, *widths in heads for width in widths if width % Q8_BLOCK_VALUES]
     if uneven:
         return f"its heads have {uneven[0]} values, which is no multiple of {Q8_BLOCK_VALUES}"
-    # llama.cpp applies a rotation to attention heads whose size is an even number of Q8_0 blocks. The first loaded
-    # layer decides this for all loaded layers, so all layers must agree.
+    # When it quantises the KV cache, llama.cpp rotates the keys or values if the head size is an even number of Q8_0
+    # blocks. It decides this from the first layer that it loads, so nodes with different shards agree only if all
+    # layers give the same result.
     rotations = {tuple(width // Q8_BLOCK_VALUES % 2 for width in widths) for _, *widths in heads}
     return "its heads differ in width so that nodes would store them differently" if len(rotations) > 1 else ""
 
@@ -387,7 +391,7 @@ def layout_of(metadata: Metadata, layers: LayerRange) -> BlockLayout:
     more = [kind[0] for kind in kinds if kind and not set(kind) & set(own)]
     more += [layers.start] * ((count if count == rules.whole else rules.fewest) - len(own) - len(more))
     before = list(range(layers.start - layers.start % rules.stride, layers.start))
-    # For Llama 4, llama.cpp requires a layer without RoPE.
+    # llama.cpp requires a Llama 4 model to have a layer without RoPE, so a short shard is padded until it has one.
     if metadata["general.architecture"] == "llama4" and len(own) < count:
         more = list(range(layers.end, min(count, layers.start - len(before) + rules.stride)))
     while len(own) < count and _is_lite(metadata, len(before) + len(own) + len(more)):
@@ -412,19 +416,21 @@ def _divided_layout(metadata: Metadata, division: Division, layers: LayerRange) 
     indexing = _layers_with(metadata, "attention.compress_ratios", _INDEXED_RATIO)
 
     def stand_in(kind: list[int]) -> int:
-        """Choose which of the layers in ``kind`` to use as a placeholder.
+        """Choose which of the layers in ``kind`` a dummy padding layer should take its type and shapes from.
 
         Layers at a shard boundary are preferred, followed by layers that need not be at the start of the model.
         """
         return min(kind, key=lambda layer: (layer not in (0, *division.cuts), layer < leading, layer))
 
-    # Recurrent state costs memory in every session, so most leading placeholders are made non-recurrent.
+    # Each recurrent layer costs memory in every session, so most recurrent layers in the padding before the shard are
+    # replaced with non-recurrent ones.
     replaced = [layer for layer in recurrent[1:] if layer >= leading and others]
     before = [stand_in(others) if layer in replaced else layer for layer in range(min(division.lead, layers.start))]
     own = range(layers.start, layers.end)
     after: list[int] = []
-    # A hybrid model's shard needs a layer that reads the per-layer embedding table. Otherwise llama.cpp saves the
-    # attention indexer's cache cells without their positions.
+    # If a model mixes recurrent and attention layers, each shard must include a layer that reads the per-layer
+    # embedding table. Without one, llama.cpp omits the token positions when it saves the cache of the sparse-attention
+    # indexer.
     at_table = _architecture_value(metadata, TABLE_LAYERS) if recurrent and others else None
     for kind in (at_table, windowed_layers(metadata), recurrent, others, rotating, indexing):
         if kind and set(kind).isdisjoint([*before, *own, *after]):
@@ -445,9 +451,10 @@ def _layers_with(metadata: Metadata, key: str, value: int) -> list[int]:
 
 
 def has_table(metadata: Metadata, layout: BlockLayout) -> bool:
-    """Return whether a slice of the model needs the per-layer embedding table.
+    """Return whether the shard described by ``layout`` must include the per-layer embedding table.
 
-    For a model with a `Division`, the table is omitted if no block reads it, because llama.cpp rejects unused tensors.
+    For a model with explicit shard boundaries (`Division`), the table is omitted if none of the shard's layers reads
+    it, because llama.cpp rejects unused tensors.
     """
     readers = _architecture_value(metadata, TABLE_LAYERS) or ()
     return division_of(metadata) is None or any(layer in readers for layer in layout.blocks)
@@ -513,7 +520,7 @@ def attention_widths(metadata: Metadata, layout: BlockLayout) -> tuple[int, int]
 
 
 def part_shared(facts: GgufFacts, layout: BlockLayout) -> dict[str, tuple[str, bytes]]:
-    """Return the small shared tensors, such as RoPE frequency factors, that a slice of the model needs."""
+    """Return the small shared tensors, such as RoPE frequency factors, that one shard of the model needs."""
     metadata, shared = facts.values, dict(facts.shared)
     if facts.architecture == "gemma4" and set(layout.blocks) <= set(windowed_layers(metadata)):
         shared.pop("rope_freqs.weight", None)  # llama.cpp rejects a tensor that no layer reads.

@@ -11,7 +11,7 @@ from meshd.models.gguf.reader import Gguf, GgufTensor
 ASSISTANT: Final = "gemma4-assistant"
 """The GGUF architecture name of Gemma 4's draft head."""
 
-# This is the GGUF architecture name of the target model.
+# The draft head works only with target models of this GGUF architecture.
 _MODEL: Final = "gemma4"
 # These metadata keys must have the same values in the draft head and in the target model.
 _SAME_KEYS: Final = tuple(

@@ -41,10 +41,12 @@ TABLE_LAYERS: Final = "ple.layers"
 ID_UNIT: Final = 2.0**-24
 """The factor by which a token id is multiplied when it is sent between stages along with the activations.
 
-The scaling is lossless, and makes the id small enough not to mask errors in the activations during verification.
+The scaling is lossless. Nodes are verified by the relative error of the whole vector, in which a large unscaled id
+would hide errors in the activations.
 """
 
-_MIN_BUCKETS: Final = 2  # This is the minimum vocabulary size of one head of the per-layer embedding table.
+# llama.cpp requires each head of the per-layer embedding table to have at least this many entries.
+_MIN_BUCKETS: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,13 +76,16 @@ class Factor:
 
 @dataclass(frozen=True, slots=True)
 class Division:
-    """The layer boundaries at which a model may be sharded (``cuts``), and the hidden states that cross them
-    (``streams``).
+    """The layer boundaries at which a model may be sharded, and the tensors that cross them.
 
-    ``last`` is the graph name of the first hidden state after a shard's final layer, if the name differs there.
-    ``kept`` lists the boundaries whose first hidden state is read again by later layers. ``id_layers`` lists the layers
-    that read the token id. A shard begins with a placeholder for each of the model's first ``lead`` layers that it
-    lacks.
+    - ``cuts`` lists the allowed boundaries.
+    - ``streams`` lists the hidden states that each layer passes to the next.
+    - ``last`` is the name of ``streams[0]`` in llama.cpp's graph after a shard's final layer, if the name differs
+      there.
+    - ``kept`` lists the boundaries whose value of ``streams[0]`` is read again by later layers.
+    - ``id_layers`` lists the layers that read the token id.
+    - ``lead`` is the number of the model's first layers that every shard needs. Dummy layers replace those that a shard
+      lacks.
     """
 
     cuts: tuple[Size, ...]
@@ -147,9 +152,10 @@ def renumbered(own: Mapping[str, Any], blocks: Sequence[int], real: range) -> di
 
 
 def _table_keys(own: Mapping[str, Any], blocks: Sequence[int], *, is_first: bool) -> dict[str, Any]:
-    """Return a slice's GGUF keys for the per-layer embedding table.
+    """Return the GGUF metadata that describes the per-layer embedding table in one shard.
 
-    Later slices receive their embeddings from the first stage, so they get the smallest table that llama.cpp accepts.
+    Only the first shard has the real table, and it sends the embeddings to the others. They declare the smallest table
+    that llama.cpp accepts.
     """
     readers = [block for block, layer in enumerate(blocks) if layer in own[TABLE_LAYERS]]
     if is_first or not readers:

@@ -52,8 +52,9 @@ class EmbedderSpec(Struct, frozen=True, omit_defaults=True):
 
     task: EmbedderTask
     pooling: PoolingMode | Annotated[tuple[PoolingMode, ...], Meta(min_length=2, max_length=6)]
-    dimensions: Annotated[int, Meta(ge=1, le=1 << 16)]  # This is the output size, or 1 for a reranker.
-    context: Annotated[int, Meta(ge=8)]  # This is the maximum input length, including special tokens.
+    # An embedding has this many values. For a reranker, the number is 1.
+    dimensions: Annotated[int, Meta(ge=1, le=1 << 16)]
+    context: Annotated[int, Meta(ge=8)]  # An input may have at most this many tokens, including special tokens.
     # These steps run after pooling. Each is paired with its tensor's name, without ``.weight``.
     head: tuple[tuple[str, HeadStep], ...] = ()
     normalize: bool = False  # If this is true, vectors are scaled to unit length.
@@ -64,7 +65,7 @@ class EmbedderSpec(Struct, frozen=True, omit_defaults=True):
     after: _Ids = ()
     typed: bool = False  # If this is true, a pair's second text has token type 1, as in BERT.
     template: str = ""
-    prompt: str = ""  # This is prepended to every input.
+    prompt: str = ""  # This text is prepended to every input.
     lowercase: bool = False
 
     @property

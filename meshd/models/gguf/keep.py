@@ -98,8 +98,8 @@ def needs_survey(model: Gguf) -> bool:
     """
     outer = (tensor for tensor in model.tensors if not _LAYER.match(tensor.name) and not is_shared(tensor))
     unlisted = listed(model.metadata) is None or any(tensor.name not in _INPUT_OUTPUT_TENSORS for tensor in outer)
-    # Q2_0 models are always inspected, because the resulting manifest format makes meshd versions without Q2_0 support
-    # reject them.
+    # Earlier meshd versions cannot run Q2_0 tensors. Inspecting such a model gives its manifest a newer format number,
+    # which makes those versions reject it.
     new = any(tensor.kind == "Q2_0" for tensor in model.tensors)
     return (unlisted or new) and not is_embedder(model.metadata)
 

@@ -32,7 +32,10 @@ _PROGRESS_INTERVAL_S: Final = 0.25
 
 
 class LayerCopy:
-    """A resumable copy into ``folder``, which the caller owns. ``files`` lists the tensors of each file."""
+    """Copies a GGUF's tensors into per-layer files in ``folder``, and can resume an interrupted copy.
+
+    ``files`` lists the tensors of each file. The caller is responsible for the folder.
+    """
 
     def __init__(self, files: Mapping[str, Sequence[GgufTensor]], folder: Path) -> None:
         self._files = files

@@ -25,8 +25,8 @@ def picture_scale(metadata: Metadata) -> float:
     name = metadata["general.architecture"]
     if listed(metadata):  # Stages of these architectures expect embeddings that are already scaled.
         return float(metadata.get(f"{name}.embedding_scale") or 1.0)
-    # llama.cpp treats every input as a token embedding, but Gemma should scale only real tokens, so this cancels the
-    # scaling.
+    # llama.cpp treats all of this model's inputs as token embeddings, which Gemma multiplies by the square root of the
+    # hidden size. Image embeddings must not be scaled, so they are divided by that factor first.
     return float(metadata[f"{name}.embedding_length"] ** -0.5) if name == "gemma4" else 1.0
 
 

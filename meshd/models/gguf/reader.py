@@ -52,8 +52,11 @@ _UNPARSABLE: Final = (ValueError, IndexError, KeyError, struct.error, RecursionE
 
 @dataclass(frozen=True, slots=True)
 class GgufTensor:
-    """A tensor and its byte range ``[start, end)`` in ``file``. ``kind`` is the GGUF type, such as ``Q4_K``. ``shape`` is
-    row-major as in numpy (GGUF reverses it)."""
+    """A GGUF tensor and its byte range ``[start, end)`` in ``file``.
+
+    ``kind`` is the GGUF type, such as ``Q4_K``. ``shape`` is row-major as in numpy, which is the reverse of GGUF's
+    order.
+    """
 
     name: str
     kind: str
@@ -206,7 +209,8 @@ class _Header:
         try:
             yield
         except _UNPARSABLE as error:
-            # The zeros may have begun inside the last number that was read.
+            # The search extends from the start of the last 8-byte number read, because a run of zeros may begin inside
+            # it.
             latest_start = max(self._at - struct.calcsize("Q"), 0)
             self._read_up_to(latest_start + HOLE_BYTES)
             if not self._is_parsed and self._data.find(bytes(HOLE_BYTES), 0, latest_start + HOLE_BYTES) >= 0:

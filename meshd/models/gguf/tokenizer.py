@@ -96,8 +96,9 @@ class PreTokenizer:
 
     steps: Json
     ignore_merges: bool = False  # If this is true, a word found in the vocabulary skips the BPE merges.
-    adds_bos: bool = False  # This is the default for files without ``add_bos_token``.
-    normalizer: Json | None = None  # This is the original tokenizer's normaliser. llama.cpp does not apply it.
+    adds_bos: bool = False  # This decides whether a BOS token is prepended if the GGUF does not set ``add_bos_token``.
+    # The model's original tokenizer normalises text with this step, but llama.cpp does not.
+    normalizer: Json | None = None
     in_library: Json | None = None
 
 
@@ -168,7 +169,8 @@ _NAMES: Final[Sequence[tuple[str, PreTokenizer]]] = (
         "deepseek-coder",
         PreTokenizer(
             _deepseek_coder(f"{_ASIAN}+"),
-            # llama.cpp treats all whitespace characters as the same character.
+            # llama.cpp maps all whitespace to one character before matching, so whitespace within the `_ASIAN` ranges
+            # must not match here.
             in_library=_deepseek_coder(rf"(?:(?!\s){_ASIAN})+"),
         ),
     ),

@@ -22,10 +22,11 @@ Array = Any  # numpy's type hints are not used here (see pyproject.toml).
 
 # A K-quant block has this many weights.
 _BLOCK: Final = 256
-# A batch of this many weights fits the CPU cache, yet is large enough that threads rarely wait for the GIL.
+# Weights are quantised in batches of this many. A batch fits the CPU cache, yet is large enough that threads rarely
+# wait for the GIL.
 _BATCH_WEIGHTS: Final = 1 << 18
 _TINY: Final = 1e-15  # A group whose values are all smaller than this counts as zero.
-# This is a short name for float32, in which the scale search is computed.
+# The search for quantisation scales is computed in float32, which this alias abbreviates.
 _F: Final = np.float32
 
 
@@ -151,7 +152,10 @@ def _fit_scale(x: Array, half: int) -> Array:
 
 
 def _descend(x: Array, half: int) -> Array:
-    """Fit a scale as `_fit_scale` does, but by changing one level at a time, which is better where there are few levels."""
+    """Find each weight group's quantisation scale by coordinate descent, changing one quantised value at a time.
+
+    This gives better results than `_fit_scale` for types with few quantisation levels.
+    """
     extreme, weight = _extreme(x), x * x
     cubes, levels = weight * x, _nearest(x * (_F(-half) / extreme), -half, half - 1)
     sum_lx, sum_ll = (cubes * levels).sum(0), (weight * levels * levels).sum(0)
@@ -203,7 +207,7 @@ def _pack(values: Array, bits: int, apart: int) -> Array:
 
 
 def _groups(values: Array, size: int) -> Array:
-    # With this layout, numpy sums the rows sequentially, in a fixed order.
+    # With one group per column, numpy adds up each group's values sequentially, so rounding is the same on all devices.
     return np.ascontiguousarray(values.reshape(-1, size).T)
 
 

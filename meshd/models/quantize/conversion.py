@@ -50,7 +50,8 @@ _ASSUMED: Final[Mapping[str, Any]] = {
 _MIXTRAL: Final = {"block_sparse_moe": "mlp", "w1": "gate_proj", "w2": "down_proj", "w3": "up_proj"}
 # This maps transformers' YaRN settings to their GGUF keys.
 _YARN: Final = {"attention_factor": "yarn_attn_factor", "beta_fast": "yarn_beta_fast", "beta_slow": "yarn_beta_slow"}
-_MAX_CONFIG_INTEGER: Final = 1 << 24  # This is the upper limit for any integer in a config.
+# A config is rejected if one of the counts or sizes read from it exceeds this value.
+_MAX_CONFIG_INTEGER: Final = 1 << 24
 
 Shape = tuple[int, ...]
 

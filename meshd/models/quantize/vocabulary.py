@@ -105,9 +105,10 @@ def _byte_level(own: Any, pipeline: Json) -> Keys:
 
 
 def _sentencepiece(own: Any, pipeline: Json, tokens: Sequence[str]) -> Keys:
-    """Return the keys of a SentencePiece vocabulary.
+    """Return the GGUF metadata for a SentencePiece vocabulary.
 
-    llama.cpp merges the pair with the best score first, so a token's score follows from its first merge.
+    llama.cpp orders merges by token score, highest first. Each token's score is therefore the negated rank of the first
+    merge that produces it.
     """
     merges = pipeline["model"]["merges"]
     ranks = {"".join(pair): rank for rank, pair in reversed(list(enumerate(merges)))}
@@ -131,7 +132,7 @@ def _special_tokens(folder: Path, config: Mapping[str, Any], settings: Json, own
     bos = ends.bos if named("bos") is None else named("bos")
     stops = sorted(ends.eos, key=lambda token: (token != named("eos"), token))
     found = {"bos": bos, "unknown": named("unk"), "padding": named("pad")}
-    # llama.cpp recognises any further stop tokens by their text.
+    # A GGUF has keys for only three stop tokens. llama.cpp recognises any others by their text.
     found |= zip(("eos", "eot", "eom"), stops, strict=False)
     adds_bos = settings.get("add_bos_token")
     if not isinstance(adds_bos, bool):

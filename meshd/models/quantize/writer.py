@@ -91,7 +91,10 @@ class Quantizer:
         self._key = hashlib.sha256(f"{version} {mixture}".encode()).hexdigest()[:16]
 
     def _with_shared(self, scratch: Path) -> Iterator[GgufTensor]:
-        """Yield the GGUF's tensors. The small ones kept in the config are converted immediately, into ``scratch``."""
+        """Yield the GGUF's tensors, converting the small ones that every stage needs into files in ``scratch``.
+
+        Their data is needed early, because it is embedded in the model's config.
+        """
         shared = {part.tensor.name: part for part in self._conversion.parts if is_shared(part.tensor)}
         for tensor in self._conversion.model.tensors:
             if (part := shared.get(tensor.name)) is None:
@@ -145,7 +148,9 @@ class Quantizer:
 
         ``files`` lists the tensors of each file.
         """
-        folder = partial / self._key  # The key prevents resuming from another checkpoint or quantisation.
+        # The folder's name is a hash of the checkpoint's version and the quantisation, so a pull never resumes from the
+        # output of a different conversion.
+        folder = partial / self._key
         folder.mkdir(exist_ok=True)
         note, places = folder / "done", _begin(folder, files)
         parts = sorted(self._parts, key=lambda part: (part.source.file, part.source.start))

@@ -106,8 +106,8 @@ class Fetcher:
         self._evictor = evictor
         self._one_at_a_time = trio.Lock()
         self._one_qspec_at_a_time = trio.Lock()
-        # This maps each peer that sent corrupt data to its epoch at the time. A restart changes the epoch and lifts the
-        # ban.
+        # This maps each peer that is banned for sending corrupt data to its epoch at the time. The epoch changes when
+        # the peer's daemon restarts, which lifts the ban.
         self.barred: dict[NodeId, int] = {}
         self._barred_until: dict[NodeId, float] = {}
         self.received_bytes = 0
@@ -205,9 +205,9 @@ class Fetcher:
                 return await trio.to_thread.run_sync(shard.restore_companions, folder)
 
     async def adopt_sidecar(self, sidecar: Sidecar, digest: str, folder: Path) -> SidecarRecord | None:
-        """Record an optional model file (sidecar) that a peer has in the local manifest in ``folder``.
+        """Find a peer that has an optional model file, such as a vision projector, and add it to the local manifest.
 
-        Returns the file's hash and size, or None if no peer has it.
+        The file itself is not fetched. Returns its hash and size, or None if no peer has it.
         """
         if record := await self._find_sidecar(sidecar, digest):
             async with self._one_at_a_time, _in_thread(self._store.new_folder()) as scratch:
@@ -265,8 +265,8 @@ class Fetcher:
         digest = stored.spec.digest
         last: MeshdError = ModelNotFound("no peer has a qspec of this model")
         for node, offer in await self._offers(digest):
-            # A peer's file with the same size as the outdated local one is outdated too, because the current format has
-            # a longer header.
+            # This skips peers that have no reference outputs, or whose file is as large as the outdated local one. A
+            # file in the current format would differ in size, because its header is longer.
             if offer.qspec_bytes in (0, dated_bytes):
                 continue
             try:
@@ -303,9 +303,9 @@ class Fetcher:
                 yield suitable[at : at + 2 * MAX_SOURCE_PEERS]
 
     async def _offers(self, digest: str, layers: LayerRange | None = None) -> list[tuple[NodeId, ShareOffer]]:
-        """Return the nearest peers' offers for a model. Raises ModelNotFound if there are none.
+        """Ask the nearest peers which files of a model they have. Raises ModelNotFound if none has the model.
 
-        More peers are queried until the offers cover ``layers``, because the device that pulled the model may be
+        More peers are queried until their responses cover ``layers``, because the device that pulled the model may be
         distant or may not serve it.
         """
         self.barred = {n: epoch for n, epoch in self.barred.items() if trio.current_time() < self._barred_until[n]}
@@ -339,7 +339,7 @@ class Fetcher:
             except BadFrame as error:
                 self._bar(node, error.message)
             except (MeshdError, trio.TooSlowError):
-                return  # The fetch can use another peer.
+                return  # A peer that fails or times out is skipped, because the fetch can use another one.
 
         async with trio.open_nursery() as nursery:
             for member in asked:
@@ -401,7 +401,8 @@ class Fetcher:
         size = found.offer.qspec_bytes
         if size > largest_qspec_bytes(found.manifest.spec):
             raise BadFrame(f"no qspec of this model has {size} bytes")
-        needed_bytes = size if size > MIN_FREE_BYTES else 0  # A small file may use the store's free-space reserve.
+        # No space is requested for a small file, because it fits in the disk space that the store always keeps free.
+        needed_bytes = size if size > MIN_FREE_BYTES else 0
         async with _in_thread(self._store.new_folder(needed_bytes)) as scratch:
             path = scratch / QSPEC_FILE
             await FileTransfer(self._links, found.node, digest, QSPEC_FILE, size).save(path, found.offer.qspec_sha256)
@@ -409,7 +410,7 @@ class Fetcher:
             yield path
 
     async def _begin(self, digest: str, found: list[_VerifiedOffer]) -> tuple[IncomingShard, _VerifiedOffer]:
-        """Start receiving a shard, and return it with the offer whose manifest it uses."""
+        """Prepare to receive a model's tensors, and return the receiver with the peer offer that supplied its manifest."""
         stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
         if stored is None:
             return await self._begin_with_peer_files(digest, found)
@@ -418,7 +419,7 @@ class Fetcher:
     async def _begin_with_peer_files(
         self, digest: str, found: list[_VerifiedOffer]
     ) -> tuple[IncomingShard, _VerifiedOffer]:
-        """Start the shard with the config and tokenizer of the first peer whose files match the manifest."""
+        """Prepare to receive tensors, fetching the config and tokenizer from the first peer that has valid ones."""
         last: MeshdError = ModelNotFound(f"no peer gave the files of model {digest}")
         for each in found:
             try:
@@ -439,7 +440,10 @@ class Fetcher:
         raise last
 
     async def _begin_with_own(self, stored: StoredModel, found: _VerifiedOffer) -> IncomingShard:
-        """Start the shard with the local config and tokenizer. A mismatch with the manifest is not blamed on the peer."""
+        """Prepare to receive tensors for a model whose config and tokenizer are already stored locally.
+
+        If those files do not match the manifest, the error reports a local change, and the peer is not banned.
+        """
         small = await trio.to_thread.run_sync(companions_of, stored)
         try:
             return await trio.to_thread.run_sync(
@@ -505,7 +509,10 @@ class Fetcher:
 
     @staticmethod
     def _base(found: _VerifiedOffer) -> str:
-        """Return the digest of the offered base model, since a dtype variant has no files under its own digest."""
+        """Return the digest under which an offered model's files are stored.
+
+        A variant such as ``@int8`` has its own digest, but uses the files of its base model.
+        """
         return found.manifest.spec.digest
 
     def _bar(self, node: NodeId, reason: str) -> None:

@@ -50,11 +50,11 @@ class ManifestRequest(Payload, frozen=True):
 
 
 class ShareOffer(Payload, frozen=True):
-    """A peer's offer of a model: the layers that it can send, and its small files with their sizes.
+    """A peer's description of what it can send of a model: its layer ranges, and its metadata files and their sizes.
 
     ``dtype`` names a variant (``int8``) that uses the base model's files. For a synthetic test model, ``rehearsal`` is
-    the value of ``--model`` and there are no files. Earlier releases limit the sizes in ``files``, so a larger qspec's
-    size is sent in ``large_qspec`` instead.
+    the value of ``--model`` and there are no files. Earlier releases limit the sizes in ``files``, so the size of a
+    larger file of reference outputs is sent in ``large_qspec`` instead.
     """
 
     KIND = "manifest"
@@ -67,13 +67,16 @@ class ShareOffer(Payload, frozen=True):
     files: dict[_Companion, Annotated[int, Meta(ge=0, le=COMPANION_CAP_BYTES)]]
     manifest: bytes
     rehearsal: str = ""
-    # These are the hashes of the sidecar files that the peer has.
+    # The peer has the optional model files, such as a vision projector, with these hashes.
     sidecars: Annotated[tuple[str, ...], Meta(max_length=_SIDECARS_CAP)] = ()
     large_qspec: Size = 0
-    # This is the hash of the reference outputs (qspec). Earlier releases omit it, and cannot resume a file transfer.
+    # This hash lets the receiver verify the file of reference outputs (qspec). Earlier releases omit it, and cannot
+    # resume a file transfer.
     qspec_sha256: Annotated[str, Meta(max_length=64)] = ""
-    promises: bool = False  # This is true if the peer supports `PromiseRequest`.
-    keeps_replaced: bool = False  # This is true if the peer keeps promised files even after the model is replaced.
+    # This is true if the peer accepts requests not to delete its layer files (`PromiseRequest`).
+    promises: bool = False
+    # This is true if the peer honours such a request even after the model's name is given to another model.
+    keeps_replaced: bool = False
 
     @property
     def qspec_bytes(self) -> int:
@@ -81,7 +84,7 @@ class ShareOffer(Payload, frozen=True):
         return self.large_qspec or self.files.get(QSPEC_FILE, 0)
 
     def can_promise(self, *, is_replaced: bool) -> bool:
-        """Return whether the peer has layers and would honour a promise to keep them."""
+        """Return whether the peer stores layers of the model and would honour a request not to delete them."""
         return bool(self.held) and self.promises and (self.keeps_replaced or not is_replaced)
 
     def __post_init__(self) -> None:
@@ -147,9 +150,10 @@ class FilePiece(Payload, frozen=True):
 
 
 class PromiseRequest(Packed, frozen=True):
-    """Asks a peer to keep ``files``. The peer responds with one `Promise` per file, in order.
+    """Asks a peer to keep its copies of ``files``, so that the sender can safely delete its own.
 
-    ``token`` identifies the eviction notices on the requester's own copies.
+    The peer responds with one `Promise` per file, in order. ``token`` identifies the marker files with which the sender
+    has flagged its copies for deletion.
     """
 
     KIND = "models.promise"

@@ -80,7 +80,10 @@ class _OpenModel:
 
 
 class ShareServer:
-    """Handles streams whose kind begins with ``models.``. ``rehearsals`` returns the synthetic test models being served."""
+    """Serves peers' requests for model files, which arrive on streams whose kind begins with ``models.``.
+
+    ``rehearsals`` returns the synthetic test models that this node serves.
+    """
 
     def __init__(self, store: ModelStore, rehearsals: Callable[[], Iterable[HashModel]]) -> None:
         self._store = store
@@ -96,7 +99,7 @@ class ShareServer:
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
         """Serve one request. Any error raised is sent to the peer and ends the stream."""
-        del peer  # Every connected peer is a room member, and members may fetch anything.
+        del peer  # No access check is needed, because every connected peer is a cluster member and may fetch any model.
         places = self._own_places.get(message.kind, self._places)
         if places.statistics().tasks_waiting >= MAX_WAITING:
             raise Busy("too many peers fetch from this node")
@@ -145,7 +148,9 @@ class ShareServer:
     def _open(self, digest: str) -> _OpenModel:
         try:
             model = self._store.by_digest(digest)
-        except StoreMissing:  # The peer would mistake StoreMissing for a problem with its own store.
+        except StoreMissing:
+            # The error is converted, because the requesting peer would take StoreMissing to mean that its own store is
+            # missing.
             raise ModelNotFound("the peer's model store is missing") from None
         if model is None:
             raise ModelNotFound(f"this node has no model {digest}")
@@ -192,14 +197,17 @@ class ShareServer:
                 raise ModelNotFound(f"{tensor.name} of {model.name} is damaged on the peer's disk")
             self._damaged.discard(key)
         at = offset
-        # A resumed tensor is not verified here. If the peer rejects it, the peer requests it again in full.
+        # A transfer that resumes in the middle of a tensor cannot be hashed here. If the receiver finds the tensor
+        # corrupt, it requests the whole tensor again.
         total = None if offset else shelf.new_hash(tensor)
         while at < tensor.size_bytes:
             data = await in_store_thread(_read, model, tensor, at, piece_bytes, total)
             is_last = at + len(data) == tensor.size_bytes
             if is_last and total is not None and await in_store_thread(_result, model, total) != sha256:
                 self._damaged.add(key)
-                if tensor.name not in SIDECARS:  # Sidecars are verified and fetched again together with their layer.
+                # Optional files such as the vision projector are not logged for repair. They are verified, and fetched
+                # again if needed, together with the layer that uses them.
+                if tensor.name not in SIDECARS:
                     await trio.to_thread.run_sync(repair_log.append, model.path, "damaged", [tensor.name])
             await give(at, data)
             at += len(data)

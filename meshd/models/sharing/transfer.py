@@ -113,7 +113,8 @@ class Transfer:
         self._total = sum(item.size_bytes for item in self._items) or 1
         self._have_bytes = sum(item.have_bytes for item in self._items)
         self._running: dict[NodeId, _Batch] = {}
-        self._paces: dict[NodeId, float] = {}  # This is the transfer rate of each peer's last batch.
+        # This maps each peer to the transfer rate of its last batch, in bytes per second.
+        self._paces: dict[NodeId, float] = {}
         self._writing = trio.Lock()
         self._changed = trio.Event()
         self._why = "no peer has what is missing"
@@ -187,11 +188,12 @@ class Transfer:
             is_expected = self._has_brief_outage(source.node) and trio.current_time() < reconnect_until
             if failures >= MAX_PEER_FAILURES and not is_expected:
                 return
-            # After losing a batch, this worker pauses so that the faster peer can take it.
+            # This backs off after a failure. It also pauses after a batch was cancelled for being slow, so that a
+            # faster peer can pick the batch up.
             await trio.sleep(_PAUSE_S * (min(failures, MAX_PEER_FAILURES) + running.scope.cancelled_caught))
 
     def _steal_slowest_batch(self, source: PeerSource) -> None:
-        """Work stealing: cancel the slowest batch that ``source`` could supply at more than twice the rate."""
+        """Cancel the slowest running batch that the idle peer ``source`` could send more than twice as fast."""
         now, own = trio.current_time(), self._paces.get(source.node, math.inf)
         slower = [
             batch

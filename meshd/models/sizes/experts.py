@@ -31,7 +31,7 @@ class PlannedSpec(ModelSpec):
     """A model spec extended with planning data that manifests do not store."""
 
     experts: Experts | None = field(default=None, kw_only=True)
-    # This is the size of the n-gram embedding table, which the first stage reads from disk.
+    # An n-gram embedding table of this size stays on disk, from where the first pipeline stage reads it.
     table_bytes: int = field(default=0, kw_only=True)
     kv_type: str = field(default=F16, kw_only=True)
 
@@ -119,9 +119,10 @@ def missed_share(spec: ModelSpec, layers: LayerRange, kept_bytes: int) -> float:
 
 
 def read_bytes(spec: ModelSpec, layers: LayerRange) -> int:
-    """Return the bytes of weights that one token reads in ``layers``.
+    """Return how many bytes of weights are read to compute one token in ``layers``.
 
-    The head counts with the last layer. The embedding, a mere look-up, does not count.
+    The output head is included if the range ends at the last layer. The embedding table is not, because a token reads
+    only one row of it.
     """
     experts = experts_of(spec)
     total = spec.head_bytes if layers.end == spec.num_layers else 0

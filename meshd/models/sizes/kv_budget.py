@@ -21,9 +21,10 @@ RESERVED_CELLS: Final = 64
 REWIND_TOKENS: Final = 256
 """The extra tokens kept beyond a sliding window. This is how far a session can roll back, or KV replication can lag."""
 RESERVED_SEQUENCES: Final = 5
-"""The number of llama.cpp sequences reserved in addition to the sessions' own.
+"""The number of llama.cpp sequence ids reserved in addition to one per session.
 
-They are used for dropped tokens, replication, stateless calls, and copying a sequence before its source is freed.
+They hold discarded tokens, KV cache data being replicated, requests that have no session, and a copy of a sequence that
+is about to be freed.
 """
 RECURRENT_SESSIONS: Final = (8, 16)
 """The minimum and maximum number of concurrent sessions for a recurrent model.
@@ -31,7 +32,7 @@ RECURRENT_SESSIONS: Final = (8, 16)
 llama.cpp allocates all their states at startup. Verifying a node's output uses five sessions.
 """
 _PASS_TOKENS: Final = 64  # One forward pass adds this many tokens to a window before the oldest are evicted.
-_MIN_CELL_BYTES: Final = 64  # This is llama.cpp's bookkeeping cost per position.
+_MIN_CELL_BYTES: Final = 64  # Each token position costs at least this much memory, for llama.cpp's own bookkeeping.
 _POOL_ALIGNMENT: Final = 256  # llama.cpp rounds the KV cache size up to a multiple of this many cells.
 # A KV cache with fewer cells than this is not rounded down to `_POOL_ALIGNMENT`, because it would lose too much
 # context.
@@ -74,9 +75,10 @@ class WindowedSpec(PlannedSpec):
 
 @dataclass(frozen=True, slots=True)
 class RecurrentSpec(PlannedSpec):
-    """A spec for planning that includes the size of a session's recurrent state in each layer.
+    """A model spec extended with the size of one session's recurrent state in each layer, for memory planning.
 
-    The states count towards the KV budget, not the weights, so the model still fits wherever earlier releases place it.
+    The states are charged to the KV cache budget. Earlier releases ignore them when they place layers, so charging them
+    to the weights could make those placements too large.
     """
 
     state_bytes: tuple[int, ...] = field(kw_only=True)
@@ -179,9 +181,10 @@ def recurrent_sessions(kv_bytes: int, state_bytes: int) -> int:
 
 
 def beside_states(kv_bytes: int, taken_bytes: int) -> int:
-    """Return the part of a KV budget left after the recurrent states, but at least a quarter of it.
+    """Return how much of the KV cache budget remains after the recurrent states take ``taken_bytes``.
 
-    If the states leave less than that, the engine exceeds the budget and warns.
+    The result is at least a quarter of the budget. If the states leave less than that, the engine exceeds the budget
+    and warns.
     """
     return max(kv_bytes - taken_bytes, kv_bytes // 4)
 

@@ -22,7 +22,10 @@ RAM: Final = -1
 PROCESSOR: Final = "cpu"
 """The device name that placement reports use for `RAM`."""
 GPU_PASS_ROWS: Final = 1024
-"""The prefill batch size on a GPU, in tokens. Weights in RAM are copied to the GPU for every batch, however short."""
+"""The prefill batch size on a GPU, in tokens.
+
+It is large because the weights kept in RAM are copied to the GPU once per batch, whatever the batch size.
+"""
 WORKING_MB: Final = 512
 """The approximate GPU memory needed for the intermediate results of a forward pass."""
 OOM_BACKOFF_FACTOR: Final = 0.75
@@ -94,9 +97,10 @@ def reserved_kv_tokens(token_bytes: int, context: int, gpu_bytes: int) -> int:
 
 
 def states_budget(gpu_bytes: int) -> int:
-    """Return the KV budget in bytes that sets the number of recurrent states on GPUs.
+    """Return the memory budget in bytes from which the number of recurrent states on GPUs is derived.
 
-    The states are allocated at startup, and displace weights.
+    The budget is only a fraction of GPU memory, because the states are allocated at startup and leave less space for
+    weights.
     """
     return int(_RESERVED_KV_FRACTION * gpu_bytes)
 
@@ -136,7 +140,8 @@ def _fill(layers: Sequence[LayerBytes], gpu_bytes: Sequence[int]) -> tuple[Layer
     starts = _starts(layers, gpu_bytes)
     devices = [RAM] * starts[0]
     experts = [[RAM] * len(layer.experts) for layer in layers]
-    waiting: deque[tuple[int, int]] = deque()  # These are the unplaced expert tensors, as (layer, index).
+    # This queue holds the expert tensors that are not on a GPU yet, each as (layer, index).
+    waiting: deque[tuple[int, int]] = deque()
     if starts[0] == 0:
         waiting.extend((number, index) for number, layer in enumerate(layers) for index in range(len(layer.experts)))
     for gpu, size in enumerate(gpu_bytes):

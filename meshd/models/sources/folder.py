@@ -96,7 +96,8 @@ class FolderSource(Source):
     def local_files(self) -> Iterable[Path]:
         """Return the model's files, but not the logs and further checkpoints that a training run writes beside them."""
         folders = {self.checkpoint}
-        with suppress(ModelRefused):  # `fill` reports an invalid module list later, if it needs the modules.
+        # An invalid ``modules.json`` is ignored here. The import reports it later if it needs that file.
+        with suppress(ModelRefused):
             folders.update(self.checkpoint / folder for _, folder in CheckpointFiles(self.checkpoint).modules())
         weights = [file for file in self.checkpoint.glob("*.safetensors") if not is_side_file(file.name)]
         return [*weights, *(folder / name for folder in sorted(folders) for name in _MODEL_FILES)]

@@ -71,7 +71,8 @@ class GgufFileSource(Source):
         return gguf_parts(Path(self.place))
 
     def weight_bytes(self, _context: PullContext) -> int:
-        with suppress(ModelRefused):  # `fill` reports an unreadable file later.
+        # An unreadable file is ignored here, because the import (`fill`) reports the error later.
+        with suppress(ModelRefused):
             return sum(tensor.size_bytes for tensor in open_gguf(Path(self.place)).tensors)
         return 0
 
@@ -100,8 +101,8 @@ class GgufFileSource(Source):
             filled.survey = survey_gguf(model, folder)
             settle(folder)
 
-        # Only a few files are copied while `begin` runs, because more would saturate a slow disk and `begin` could time
-        # out.
+        # Only a few files are copied in the background while `begin` validates the model. More would saturate a slow
+        # disk, and the validation could time out.
         early = 0 if needs_survey(model) else WRITERS
         filled.hashes = copy.run(context.report, begin, early=early)
         link_all(place, files, folder)

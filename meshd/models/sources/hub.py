@@ -68,14 +68,14 @@ class HubSource(Source):
     # If the GGUF of a catalog model is unavailable, the checkpoint in this repository is downloaded and quantised
     # instead.
     fallback: str = ""
-    connection: HubRepository | None = None  # This is the Hub client, which is None until `opened` is called.
+    connection: HubRepository | None = None  # The Hub client is None until `opened` is called.
 
     @classmethod
     def recognise(cls, text: str, known: Collection[str], /, *, quantised: bool) -> Source | None:
         if is_url(text):
             return None
         base, at, revision = text.partition("@")
-        base = base.rstrip("/").removesuffix(":latest")  # This is Ollama's default tag.
+        base = base.rstrip("/").removesuffix(":latest")  # Ollama's default tag has no meaning on the Hugging Face Hub.
         row = listed(base)
         names = hub_names(base)
         if row is not None and revision in SAFETENSORS:
@@ -117,7 +117,7 @@ class HubSource(Source):
     # --- looking up the stored copy -----------------------------------------------------------------------------------
 
     def obtainable(self, context: PullContext) -> Source:
-        """Return this source, or fall back to the checkpoint if a short name's GGUF is unavailable."""
+        """Return this source, or one that quantises the original checkpoint if a catalog model's GGUF is unavailable."""
         if not (self.fallback and self.quantised and self.tag in MIXTURES) or context.store.find(self.name):
             return self
         name = f"{self.fallback}:{self.tag}"

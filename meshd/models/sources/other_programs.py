@@ -64,7 +64,11 @@ def is_complete(found: FoundModel, endpoint: str | None) -> bool:
 
 
 def refuse_worse(found: FoundModel, *, has_template: bool) -> None:
-    """Reject an Ollama model that would give worse output here than in Ollama, or than the catalog's model."""
+    """Raise ModelRefused if a model imported from Ollama would give degraded output in meshd.
+
+    That is the case if the GGUF relies on Ollama's load-time patches, or if it has a catalog name but lacks a chat
+    template.
+    """
     if found.ollama is None:
         return
     found.ollama.preset()  # This reports a damaged Modelfile before the weights are copied.

@@ -62,11 +62,11 @@ class PullContext:
 class Filled:
     """The information collected while writing a model into its folder, such as its tensor hashes."""
 
-    # These are the tensor hashes, if they were computed while writing.
+    # This maps tensor names to SHA-256 hashes, if those were computed while writing.
     hashes: Mapping[str, str] = field(default_factory=dict)
-    # These are the results of inspecting the model in llama.cpp. Only an unconverted GGUF can have them.
+    # This is set if the model was inspected in llama.cpp, which happens only for an unconverted GGUF.
     survey: Survey | None = None
-    # This is set if the weights are spread across the room instead of stored in the folder.
+    # This is set if the weights were distributed across the cluster's nodes instead of being stored in the folder.
     spread: SpreadDownload | None = None
     flushed: Collection[str] = ()  # These files are already flushed to disk.
     checksums: Collection[Sha256WithChecksum] = ()  # These fast checksums let the first load skip SHA-256.
@@ -80,15 +80,15 @@ class Source(ABC):
     local: ClassVar[bool]  # This is true if the source needs no network.
 
     name: str
-    place: str  # This is the location, such as a path or a repository.
-    revision: str = ""  # This is a branch, tag or commit.
+    place: str  # The weights are at this local path or in this Hugging Face repository.
+    revision: str = ""  # The model is read from this branch, tag or commit.
     tag: str = ""  # This selects one of the GGUFs at ``place``.
     quantised: bool = False  # If this is true, a GGUF is stored without conversion.
     mixture: str = ""  # If this is set, the checkpoint is quantised to this scheme, such as Q4_K_M.
     # The manifest records this information about the model's origin, for later updates.
     origin: Provenance = field(default_factory=Provenance)
-    projector: Path | None = None  # This is the vision projector's path, if it is not next to the GGUF.
-    # These are the hashes that another program recorded for local files.
+    projector: Path | None = None  # This path is set if the vision projector is not stored next to the GGUF.
+    # Local files are verified against these hashes, which another program such as LM Studio recorded.
     hashes: Mapping[Path, str] = field(default_factory=dict)
 
     @classmethod
@@ -171,11 +171,11 @@ class Source(ABC):
         """
 
     def files_beside(self, _context: PullContext, /) -> FilesBeside | None:
-        """Return the adjacent files, which may include a projector or a draft head."""
+        """Return the files stored next to the model's GGUF, which may include a vision projector or a draft head."""
         return None
 
     def pinned(self) -> Source:
-        """Return the source, pinned to the ``revision`` and ``origin`` from which `fill` read the model."""
+        """Return a copy of this source that records the exact revision and file versions that the pull has read."""
         return self
 
     # --- repair and eviction, which do not open the source first ------------------------------------------------------

@@ -45,7 +45,8 @@ def fill_quantised(source: Source, folder: Path, settle: Settle, context: PullCo
 def read_quantised(source: Source, sizes: Mapping[str, int], store: ModelStore) -> Iterator[tuple[str, bytes]]:
     """Quantise the named tensors of the source's checkpoint again, and return them in pieces."""
     with store.new_folder() as scratch:
-        # No scan for zeros is needed, because a repair verifies hashes.
+        # The scan for the zero-filled gaps of an incomplete download is skipped, because the caller verifies each
+        # tensor's hash.
         quantizer = Quantizer(source.checkpoint, source.mixture, scratch, trusts_zeros=True)
     made = {tensor.name: tensor.size_bytes for tensor in quantizer.model.tensors}
     for name, size in sizes.items():

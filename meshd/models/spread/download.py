@@ -340,7 +340,8 @@ class _RemoteLayerFiles:
 
     def discard(self) -> None:
         for node in self._states:
-            # Leftover files stay listed on that node, and the next pull verifies them again.
+            # If a node fails to delete its files, they remain as a partial download, which the next pull verifies
+            # again.
             with contextlib.suppress(KeeperFailed):
                 self._ask(node, DiscardShare(*self._about), Acknowledged)
 
@@ -354,7 +355,11 @@ class _RemoteLayerFiles:
         self._sending = self._sender.submit(self._deliver, request)
 
     def _await_sent(self) -> None:
-        """Wait for the chunk in flight. A failed send is raised on every call, so no data is written after a gap."""
+        """Wait until the last chunk has been sent.
+
+        If sending failed, every later call raises the same error, so no further chunks are written after the missing
+        one.
+        """
         if self._sending is not None:
             self._sending.result()
 

@@ -23,7 +23,7 @@ ROUTE: Final = "/admin/keep"
 # One message carries at most this much file data.
 PIECE_BYTES: Final = 4 << 20
 MESSAGE_CAP_BYTES: Final = PIECE_BYTES + (64 << 10)
-# These are the model's metadata files, which each node receives besides its layers.
+# Each node receives these metadata files of the model in addition to its layers.
 SMALL_FILES: Final = (*COMPANIONS, QSPEC_FILE, INDEX_FILE, MANIFEST_FILE)
 
 _QSPEC_TEMPORARY_PATTERN: Final = rf"\.{re.escape(QSPEC_FILE)}\.(new|new\.notes|[0-9]{{1,6}})"

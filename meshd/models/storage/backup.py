@@ -33,7 +33,7 @@ from meshd.models.storage.own_files import BACKUP_FILE, MODEL_FOLDER, own_names
 
 _SMALL_FILE_SUFFIXES: Final = (".json", ".jinja", ".txt")
 _LOCK_WAIT_S: Final = 60.0
-# At most this many bytes are read for a backup's table of contents in a quick check.
+# The quick integrity check reads at most this many bytes of a backup's table of contents.
 _TABLE_CAP_BYTES: Final = 4 << 20
 
 
@@ -126,7 +126,7 @@ def changing(folder: Path) -> Iterator[None]:
 
     Files must be added or replaced inside this block. Otherwise the next integrity check reverts the change.
     """
-    # A folder that is still being built is private, and needs no lock.
+    # A folder that is still being built needs no lock, because no other process uses it.
     is_installed = MODEL_FOLDER.fullmatch(folder.name) is not None
     with locked(folder) if is_installed else contextlib.nullcontext():
         if not (folder / BACKUP_FILE).is_file():
@@ -267,6 +267,7 @@ def _write(path: Path, content: bytes) -> None:
 def locked(folder: Path) -> Iterator[None]:
     """Keep other processes from changing a model's files inside this block."""
     with disk_errors(folder):
-        folder.stat()  # Failing here avoids creating the lock file under the mount point of a missing disk.
+        # This raises if the store's disk is unmounted, before a lock file could be created in the empty mount point.
+        folder.stat()
         with FileLock(folder.parent / "backup.lock").held(_LOCK_WAIT_S):
             yield

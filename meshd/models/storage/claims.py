@@ -22,7 +22,8 @@ from meshd.models.files import FileLock
 from meshd.system.deletion import delete_own
 from meshd.system.machine import this_machine
 
-# Another machine's claim is honoured for this long, which exceeds a pull's duration and any clock skew.
+# An in-use marker (claim file) from another machine expires after this long, which exceeds a pull's duration and any
+# clock skew.
 FOREIGN_CLAIM_TTL_S: Final = 24 * 3600.0
 STALE_LOCK_S: Final = 20.0  # Another machine that holds a lock for this long is assumed to have crashed.
 _LOCK_WAIT_S: Final = 30.0
@@ -44,7 +45,7 @@ def claimed(path: Path) -> Iterator[None]:
 
 
 def claims_on(path: Path) -> list[Path]:
-    """Return all claim files for ``path``, including stale ones."""
+    """Return all marker files (claims) that flag ``path`` as in use, including stale ones."""
     return [claim for claim in path.parent.glob(f".{path.name}.*.claim") if _CLAIM.fullmatch(claim.name)]
 
 
@@ -59,7 +60,7 @@ def is_in_use(path: Path, maker: int) -> bool:
 
 
 def is_live(claim: Path) -> bool:
-    """Return whether the process that made a claim may still be running."""
+    """Return whether the process that created this in-use marker (claim file) may still be running."""
     if FileLock(claim).is_held():
         return True
     try:
@@ -72,12 +73,15 @@ def is_live(claim: Path) -> bool:
 def cross_machine_lock(path: Path) -> Iterator[None]:
     """Lock ``path`` against other machines inside this block. The caller must already hold the local lock.
 
-    Each machine writes its claim before checking for others, so if two arrive at once, at least one backs off.
+    Each machine creates a marker file (claim) before it looks for other machines' markers, so if two try at once, at
+    least one sees the other and backs off.
     """
     first_seen: dict[Path, float] = {}
     while True:
         with contextlib.ExitStack() as stack:
-            with contextlib.suppress(StoreFull):  # Deleting models must still work on a full disk.
+            # If the disk is too full for the marker file, the caller proceeds without one, so that models can still be
+            # deleted.
+            with contextlib.suppress(StoreFull):
                 stack.enter_context(claimed(path))
             rivals = list(filter(_is_foreign, claims_on(path)))
             if not rivals:
@@ -93,9 +97,10 @@ def cross_machine_lock(path: Path) -> Iterator[None]:
 
 
 def _is_foreign(claim: Path) -> bool:
-    """Return whether a claim was made by another machine.
+    """Return whether an in-use marker (claim file) was created by another machine.
 
-    A machine keeps its host id over a restart, and its containers share its boot id.
+    Both ids in its name must differ from this machine's, because a reboot changes the boot id, and a container may have
+    its own host id.
     """
     named = _CLAIM.fullmatch(claim.name)
     machine = this_machine()

@@ -21,7 +21,7 @@ from meshd.status.coverage import missing
 from meshd.system.deletion import entries, is_real_file, size_of
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
-# This is the unit of ``st_blocks``.
+# The ``st_blocks`` field of a file's status counts blocks of this size.
 _BLOCK_BYTES: Final = 512
 # This much disk space is set aside for the headers of a model's layer files.
 _HEADERS_BYTES: Final = MB
@@ -58,7 +58,8 @@ def short_bytes(folder: Path, spec: ModelSpec, layers: LayerRange) -> int:
     """Return how many bytes must be freed before the missing files of ``layers`` fit on the disk."""
     with disk_errors(folder):
         model = open_folder(folder)
-        # Sizes are not compared here, because files on a compressing file system look smaller than they are.
+        # If all layers are present, no space is needed. The size calculation below could say otherwise, because files
+        # on a compressing file system look smaller than they are.
         if not missing(model.held(), layers):
             return 0
         needed = files_of(model.anatomy, layers)

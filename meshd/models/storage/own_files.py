@@ -152,7 +152,7 @@ def make_download_folder(folder: Path) -> None:
 
 
 def note_fetched(folder: Path, name: str) -> None:
-    """Record that a remote file, which may have any name, is about to be written into ``folder``."""
+    """Add ``name`` to the list of files downloaded into ``folder``, so that cleanup later knows that it may delete it."""
     make_download_folder(folder)
     if name not in _fetched_names(folder):
         with (folder / _FETCHED_FILE).open("a", encoding="utf-8") as file:
@@ -226,7 +226,7 @@ def is_abandoned(path: Path) -> bool:
 
 
 def of_temporary(folder: Path) -> list[Path]:
-    """Return the paths that meshd made in a temporary folder, followed by the folder's claim files."""
+    """Return the paths that meshd created in a temporary folder, followed by the files that mark it as in use."""
     scratch = [path for path in entries(folder) if _SCRATCH.fullmatch(path.name) and is_real_file(path)]
     return [*scratch, *of_download(folder), *claims_on(folder)]
 

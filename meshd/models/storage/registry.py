@@ -111,7 +111,7 @@ class Registry:
             document["dropped"] = dropped
         if nonces := self._nonces_for(folders):
             document["nonces"] = nonces
-        # An unreadable file is moved aside, because it may belong to the user.
+        # A file that is not a valid registry is renamed rather than overwritten, because it may belong to the user.
         if self._document() is None and self._path.is_file() and self._path.stat().st_size:
             self._path.rename(self._root / f"registry.json.unreadable-{secrets.token_hex(4)}")
         data = json.dumps(document, indent=1, sort_keys=True).encode()
@@ -129,9 +129,10 @@ class Registry:
         system.flush(self._root)
 
     def _nonces_for(self, folders: dict[str, str]) -> dict[str, str]:
-        """Return the nonce to write for each name.
+        """Return the nonce to write for each model name, generating one only if the name is new or reassigned.
 
-        Unchanged names never get a new nonce, so a deletion cannot make the file grow.
+        Unchanged names keep their nonce, or stay without one. Deleting a model therefore adds no nonces to the registry
+        file, which matters on a full disk.
         """
         before = self.entries()
         nonces = {}
@@ -168,14 +169,15 @@ class Registry:
 
 
 def fallback_name(name: str, digest: str) -> str:
-    """Return the fallback name, ending in its digest's first digits, for a model whose name is taken by another."""
+    """Return ``name`` with a short digest appended, for a model whose name now belongs to another model."""
     return f"{name[:180]}-{digest[:8]}"
 
 
 def give_name(folders: dict[str, str], name: str, folder: str) -> str | None:
-    """Point ``name`` at ``folder``, dropping the folder's fallback name.
+    """Assign the model name ``name`` to ``folder`` in the mapping ``folders``.
 
-    If another model had that name, it is kept under its fallback name, which is returned.
+    If another model had that name, it is renamed to ``NAME-DIGEST`` and that new name is returned. Any such substitute
+    name that ``folder`` itself had is removed.
     """
     former = folders.get(name)
     if former == folder:

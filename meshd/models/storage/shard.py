@@ -68,8 +68,8 @@ COMPANION_CAP_BYTES: Final = QSPEC_CAP_BYTES
 # Progress is saved each time this many bytes have been received.
 _SAVE_PROGRESS_BYTES: Final = 32 << 20
 _FEW_TENSORS: Final = 256  # With more tensors than this, the progress file is no longer rewritten after each one.
-# This is the timeout for the install lock. It is long, because another node that shares this store may hold the lock
-# while it hashes its download.
+# An installation waits at most this long for its lock. Another node that shares this store may hold the lock for as
+# long as it takes to hash its download.
 _INSTALL_WAIT_S: Final = 3600.0
 _PROGRESS_FILE: Final = "progress.json"
 
@@ -252,8 +252,9 @@ class IncomingShard:
         if stored is not None:
             with disk_errors(self._store.root), backup.changing(stored.path):
                 now = self._stored_names()  # A pull may have replaced the folder in the meantime.
-                # Restoring the backup may just have made a damaged file readable. That file is kept if it has more
-                # tensors than were received.
+                # Entering `backup.changing` may have repaired the header of a weight file that was unreadable before.
+                # If that file has tensors beyond the received layers, it is kept, and only the files still missing are
+                # added.
                 if not present and not now.keys() <= set(self.names(layers)):
                     self._add(self._files_beside(now, layers), stored.path, now)
                 else:
@@ -344,10 +345,11 @@ class IncomingShard:
             return {}
 
     def _write_index(self, folder: Path, keep: Mapping[str, str]) -> None:
-        """Rewrite the index so that it lists both stored files and those not fetched yet.
+        """Rewrite the safetensors index so that it lists both the stored files and those not fetched yet.
 
-        A single-file model needs no index. If ``keep`` is empty, that single file is damaged, and is deleted so that it
-        does not shadow the index.
+        ``keep`` maps the tensors that are already stored to their files. A model in a single ``model.safetensors``
+        needs no index. If none of that file's tensors are kept, it is damaged and is deleted, because readers would
+        prefer it to the index.
         """
         single = folder / SINGLE_FILE
         if single.is_file() and keep:

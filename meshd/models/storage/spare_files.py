@@ -31,7 +31,7 @@ def mark_spare(folder: Path, layers: LayerRange) -> None:
 
 
 def unmark_spare(folder: Path, layers: LayerRange) -> None:
-    """Remove the spare markers from the files of ``layers``, so that they are no longer evicted as spares."""
+    """Stop treating the files of ``layers`` as stored only for failover (spares), and cancel their pending eviction."""
     with disk_errors(folder):
         if not _marked(folder):
             return
@@ -60,6 +60,6 @@ def spare_layers(folder: Path) -> int:
 
 
 def _marked(folder: Path) -> list[Path]:
-    """Return the paths of the files marked as spares, whether they are downloaded or not."""
+    """Return the paths of the layer files marked as needed only for failover, whether they are downloaded or not."""
     marks = (path for path in entries(folder) if SPARE_MARK.fullmatch(path.name) and is_real_file(path))
     return [mark.with_suffix("") for mark in marks]

@@ -115,8 +115,8 @@ class StoredModel:
         shapes = {name: record.shape for name, record in self.manifest.tensors.items()}
         spec = with_experts(with_session_memory(self.spec, facts), experts_in(self.spec, facts.values, shapes))
         table = shapes.get(f"{TABLE}.weight")
-        # The per-layer embedding table is planned as staying on disk only if the model has a `Division`. Otherwise it
-        # counts as memory, as it does in earlier releases.
+        # The per-layer embedding table is excluded from the memory estimate only for a model with explicit shard
+        # boundaries (`Division`). For other models it counts as memory, as it does in earlier releases.
         if table is None or division_of(facts.values) is None:
             return spec
         return with_table(spec, math.prod(table))
@@ -162,8 +162,8 @@ class LocalModel:
     projector: SidecarRecord | None = None
     embedder: EmbedderSpec | None = None
     draft_head: SidecarRecord | None = None
-    divided: bool = False  # This is true for the shardable form of a model (see `Manifest.divided`).
-    no_q8: str = ""  # This is the reason why the KV cache cannot be quantised to q8, if any.
+    divided: bool = False  # This is true if the model can be sharded, although earlier releases run it only unsharded.
+    no_q8: str = ""  # If the KV cache cannot be quantised to q8, this says why.
 
     @classmethod
     def stored(cls, model: StoredModel) -> LocalModel:
@@ -233,7 +233,7 @@ class ModelStore:
         return {name: entry.digest for name, entry in self.registered().items()}
 
     def registered(self) -> dict[str, RegistryEntry]:
-        """Return each name's digest and nonce, from a single read of the registry."""
+        """Return the registry entry of each model name, from a single read of the registry file."""
         return self._registry.entries()
 
     def folder_of(self, name: str) -> Path:
@@ -327,7 +327,8 @@ class ModelStore:
         Raises ModelNotFound for an unknown or already removed name, and for a ``@dtype`` variant, which has no files.
         Raises Conflict if the model exists only as a running download.
         """
-        if not self.folder.exists() and not self.download_names():  # Taking the lock would create the store.
+        # A store that does not exist is handled before locking, because taking the lock would create it.
+        if not self.folder.exists() and not self.download_names():
             raise self.not_found(name)
         with self._changing():
             registry = self._registry.read()
@@ -451,7 +452,9 @@ class ModelStore:
                 raise Conflict(f"another process has installed {name} meanwhile")
             if os.path.lexists(target):
                 with backup.locked(target) if target.is_dir() else contextlib.nullcontext():
-                    if _versions_in(target) != carried:  # A layer may have arrived in the meantime.
+                    # The preparation is repeated if the installed folder changed before the lock was taken, for example
+                    # because a layer was added.
+                    if _versions_in(target) != carried:
                         self._make_ready(folder, target, name, warn, flushed)
                     self._replace(target, folder)
             else:
@@ -470,9 +473,10 @@ class ModelStore:
         return self.get(name)
 
     def give_up(self, name: str, digest: str) -> None:
-        """Remove a replaced model that the eviction rules allow deleting, if ``name`` still refers to ``digest``.
+        """Remove the name of a model that was replaced, provided that ``name`` still refers to ``digest``.
 
-        Its files are deleted once it has no names left and no process serves it.
+        The caller must have checked that the eviction rules allow this. The files are deleted once the model has no
+        names left and no process serves it.
         """
         with self._changing():
             registry = self._registry.read()
@@ -482,7 +486,11 @@ class ModelStore:
     def _make_ready(
         self, folder: Path, target: Path, name: str, warn: Callable[[str], None], flushed: Collection[str]
     ) -> None:
-        """Prepare ``folder`` for installing: carry over the parts that only ``target`` has, back it up, and flush it."""
+        """Prepare a new model ``folder`` to be installed at ``target``.
+
+        This adds the files that only the existing ``target`` has, backs up the metadata files, and flushes the folder
+        to disk.
+        """
         set_aside_as = fallback_name(name, target.name.removeprefix("m-"))
         sharing = [each for each, its in self._registry.read().items() if its == target.name and each != set_aside_as]
         if keep_form(target, folder) and not read_manifest(folder).divided:
@@ -520,7 +528,9 @@ class ModelStore:
         marker = self._marker(folder)
         with disk_errors(self.root):
             self._retained.pop(folder, contextlib.ExitStack()).close()
-            if not claims_on(marker):  # A process in another container may have the same PID.
+            # The marker's name contains the PID, which a process in another container may share. It is deleted only if
+            # no other process uses it.
+            if not claims_on(marker):
                 marker.unlink(missing_ok=True)
         self.sweep()
 
@@ -606,7 +616,8 @@ class ModelStore:
         """
         with disk_errors(self.root):
             is_new = not self.folder.exists() and not any(map(own_files.maker_of, self.root.glob("new-*")))
-            # The folder may be the mount point of a disk that is not mounted yet.
+            # A new store is not created here, because its folder may be the mount point of a disk that is not mounted
+            # yet.
             if is_new and not self.folder.is_on_a_disk_of_its_own():
                 return
         with self._changing():
@@ -631,10 +642,10 @@ class ModelStore:
                     self._adopt_strays({*self._registry.read().values(), *self._served()})
 
     def _strays(self, used: set[str]) -> set[str]:
-        """Return the model folders that have no name but were not deleted.
+        """Return the model folders that are missing from the registry although meshd did not delete their models.
 
-        They were copied in, or a sync tool replaced the registry. Folders with a claim file are interrupted installs,
-        and are excluded.
+        This happens if a user copies a folder in, or a sync tool replaces the registry. Folders that still have an
+        in-use marker (claim file) are interrupted installs, and are excluded.
         """
         known = used | self._registry.dropped()
         unknown = (folder for folder in self.root.glob("m-*") if folder.name not in known)

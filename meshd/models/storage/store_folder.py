@@ -118,7 +118,11 @@ class StoreFolder:
         return None if mount_point is None or self._state.resolve().is_relative_to(mount_point) else mount_point
 
     def _note(self) -> Path | None:
-        """Return the path of the state folder's marker for this store, existing or not; None if it needs no marker."""
+        """Return the path of the marker file that records that this device has used the store. The file need not exist.
+
+        Returns None if there is no state folder, or if the store is its ordinary ``models`` subfolder and so cannot go
+        missing on its own.
+        """
         if self._state is None:
             return None
         root = self.root.absolute()

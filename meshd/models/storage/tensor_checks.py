@@ -23,7 +23,8 @@ from meshd.models.unfinished.stored import searching, why_unfinished
 from meshd.system.disk import ReadPieces
 from meshd.vocabulary import stored_name
 
-_PIECE_BYTES: Final = 256 << 10  # A chunk of this size stays in the CPU cache while it is read, verified and used.
+# Tensors are read in chunks of about this size, so that a chunk stays in the CPU cache while it is verified and used.
+_PIECE_BYTES: Final = 256 << 10
 _Piece = TypeVar("_Piece", bytes, memoryview)
 
 

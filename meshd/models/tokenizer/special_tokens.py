@@ -36,7 +36,7 @@ INFILL_LAYOUTS: Final = (
     InfillLayout(("<[fim-suffix]>", "<[fim-prefix]>", "<[fim-middle]>"), suffix_first=True),  # Seed-Coder uses these.
 )
 
-# Code models use these tokens for padding, or to start another file or repository.
+# Code models use these tokens for padding, or to mark the start of another file or repository in a prompt.
 _NEXT_FILE: Final = (
     *("<|fim_pad|>", "<fim-pad>", "<fim_pad>", "<PAD>", "[PAD]"),
     *("<|fim_repo|>", "<|repo_name|>", "<fim-repo>", "<REPO>", "<reponame>"),

@@ -39,7 +39,7 @@ _JOINED_DIGIT: Final = re.compile(r".[0-9]|[0-9].")
 # For these generic classes, the architecture determines the pre-tokenizer.
 _ANY_CLASS: Final = ("", "PreTrainedTokenizer", "TokenizersBackend")
 
-_BPE: Final = 2  # This is SentencePiece's model type id for BPE.
+_BPE: Final = 2  # SentencePiece identifies a BPE model by this type id.
 
 
 def has_tokenizer(folder: Path) -> bool:

@@ -17,8 +17,11 @@ from collections.abc import Iterator
 from math import prod
 from typing import Final, Protocol
 
-HOLE_BYTES: Final = 4096  # The smallest hole is one disk page. Torrent blocks are 16 kB.
-# This many zeros at a tensor's edge may be part of a hole that continues in the adjacent tensor.
+# The zero-filled gap (hole) that an incomplete download leaves is assumed to be at least this large, which is one disk
+# page. Torrent blocks are 16 kB.
+HOLE_BYTES: Final = 4096
+# A run of this many zeros at a tensor's edge may be part of a longer zero-filled gap that continues in the adjacent
+# tensor.
 _STUB_BYTES: Final = 64
 # A quick check for zeros samples one byte in this many. The step is odd, because every other byte of an upcast value
 # may be zero.
@@ -26,11 +29,12 @@ _PROBE_STEP: Final = 509
 # This is added to the row size to decide how much data around a run of zeros is examined.
 _MIN_CONTEXT_BYTES: Final = 256
 _BLOCK_WEIGHTS: Final = 32  # Quantisation blocks and hidden sizes are multiples of this.
-# Up to this many zero weights, in whole blocks, are accepted at the edge of a quantised row.
+# Up to this many zero weights, in whole blocks, may lie at the edge of a quantised row without counting as missing
+# data.
 _MAX_BLOCK_WEIGHTS: Final = 256
 # A norm's trailing zeros count as padding only if its width is a multiple of this.
 _PADDED_TO: Final = 128
-# Such padding must have fewer values than this.
+# The zeros at the end of a norm's weights count as padding only if there are fewer than this many.
 _MAX_PADDING: Final = 512
 # A misaligned run of zeros counts as missing data only if it is this many times longer than any run in the surrounding
 # rows.
@@ -45,7 +49,8 @@ _ESSENTIAL_TENSOR: Final = re.compile(r"(token_embd|output|output_norm|lm_head|(
 _NORM: Final = re.compile(r".*(norm|ln_[12f])\.weight")
 _EXPERT: Final = re.compile(r"experts?\.|_exps|_shexp")
 _OUTPUT: Final = re.compile(r"\.(o_proj|out_proj|down_proj|c_proj|wo|w2|attn_output|ffn_down|ssm_out)\.")
-# This matches position embeddings. They may have misaligned zeros, because half a row can legitimately be sin(0).
+# This matches the names of position embeddings. Zeros that fill only part of a row do not indicate missing data there,
+# because half a row can legitimately be sin(0).
 _POSITIONS: Final = re.compile(r"pos(itions?)?[_.]")
 # This matches a tensor name's prefix up to and including the layer number.
 _LAYER: Final = re.compile(r".*?\.[0-9]+\.")
@@ -63,9 +68,10 @@ class NamedTensor(Protocol):
 
 
 class HoleSearch:
-    """Scans a model's tensors for zero-filled holes while they are read for another purpose.
+    """Scans a model's tensors for the zero-filled gaps (holes) of an incomplete download.
 
-    Different tensors may be scanned from different threads. ``found`` lists the tensors in which a hole was detected.
+    Callers pass in data that they are reading anyway. Different tensors may be scanned from different threads.
+    ``found`` lists the tensors in which a gap was detected.
     """
 
     def __init__(self) -> None:
@@ -107,7 +113,7 @@ def unfinished(file: str, place: str) -> str:
 
 
 def unfinished_tensor(file: str, tensor: str) -> str:
-    """Return the error message for a hole in a tensor, with a hint in case the zeros are legitimate."""
+    """Return the error message for a tensor that seems incompletely downloaded, with a hint on overriding the check."""
     return f"{unfinished(file, f'tensor {tensor!r}')}. {ALLOW_ZEROS_HINT}"
 
 

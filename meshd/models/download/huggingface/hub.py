@@ -140,7 +140,7 @@ class HubRepository:
         self._working_hosts: set[str] = set()
         self._warned_of_one_connection = False
         self._cached: dict[RemoteFile, Path | None] = {}
-        # These are the byte ranges read from each file since it was last verified.
+        # Byte ranges that were downloaded separately are recorded here, to be checked when their whole file is hashed.
         self.excerpts: dict[RemoteFile, list[Excerpt]] = {}
         # These files were only read in part, with range requests, so their hashes are unchecked until `prove` is
         # called.
@@ -206,7 +206,7 @@ class HubRepository:
         return [*paths, *(self._fetch(remote, None) for remote in found if remote is not None)]
 
     def reopen(self, remote: RemoteFile) -> Path:
-        """Rename a fetched file back to its partial name, so it can be truncated and resumed later."""
+        """Give a downloaded file its ``.part`` suffix again, so that it can be truncated and its download resumed."""
         return self._whole(remote).replace(self._part(remote))
 
     def weights(self) -> list[RemoteFile]:
@@ -474,7 +474,8 @@ class HubRepository:
         with part.open("ab") as file:
             for piece in self._pieces(remote, start + file.tell(), end):
                 file.write(piece)
-                file.flush()  # An interruption then loses only the bytes in flight.
+                # Flushing each chunk ensures that an interrupted download keeps the data that it has received.
+                file.flush()
                 if report is not None:
                     report.at(file.tell())
 
@@ -508,7 +509,7 @@ class HubRepository:
         return check.digest
 
     def prove(self) -> None:
-        """Verify the byte ranges read so far by hashing each file in `unproven` in full."""
+        """Read each partially downloaded file in full and check its hash, which verifies the byte ranges read earlier."""
         for remote in list(self.unproven):
             for _ in self.stream_checked(remote):
                 pass
@@ -522,7 +523,7 @@ class HubRepository:
         self.require_intact(remote, check)
 
     def stream(self, remote: RemoteFile, start: int, end: int) -> Iterator[bytes]:
-        """Stream bytes ``[start, end)`` of a file, and record their checksum for `check_of`."""
+        """Stream bytes ``[start, end)`` of a file, and record their CRC so that they can be verified later."""
         excerpt = Excerpt(start, start)
         self.excerpts.setdefault(remote, []).append(excerpt)
         for piece in self._pieces(remote, start, end):
@@ -602,7 +603,10 @@ class HubRepository:
         return at
 
     def _receive_range(self, remote: RemoteFile, start: int, end: int) -> Generator[bytes, None, None]:
-        """Stream a range, and reconnect if it is slow. A response is read to its end, so that its connection is reused."""
+        """Stream bytes ``[start, end)`` of a file, and reconnect whenever the connection becomes slow.
+
+        The response is read to its end, so that the HTTP client can reuse the connection.
+        """
         at = start
         while at < end:
             with contextlib.suppress(SlowConnection), contextlib.ExitStack() as stack:

@@ -21,7 +21,7 @@ HEAD_BYTES: Final = 16 << 10
 """The number of leading bytes of a GGUF that are read to find its type and architecture."""
 
 _AUXILIARY_FILE_PATTERN: Final = re.compile(r"mmproj|^(mtp|eagle3|dflash|dspark)[-_.]", re.IGNORECASE)
-# These architectures only work alongside another model.
+# GGUFs with these architectures, such as vision encoders and draft heads, cannot run without a main model.
 _AUXILIARY_ARCHITECTURES: Final = re.compile(r"clip|eagle\d*|dflash|dspark|.*[-_](assistant|mtp)")
 # These quantisations are tried in order if a repository lacks the default one.
 _FALLBACK_QUANTISATIONS: Final = (

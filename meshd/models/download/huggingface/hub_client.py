@@ -46,9 +46,9 @@ class HubClient:
     def _headers(self) -> dict[str, str]:
         from huggingface_hub import constants, utils  # noqa: PLC0415 - too large for the daemon
 
-        # With telemetry on, `huggingface_hub` downloads a list of coding agents to detect. The environment variable is
-        # not used to turn it off, because it has no effect after the import, and the programs that `meshd launch`
-        # starts would inherit it.
+        # Telemetry is disabled, because `huggingface_hub` would otherwise make an extra request for a list of coding
+        # agents, to detect whether it runs inside one. Setting the environment variable instead would have no effect
+        # after the import, and the programs that `meshd launch` starts would inherit it.
         constants.HF_HUB_DISABLE_TELEMETRY = True
         headers = utils.build_hf_headers(token=False if self._is_token_rejected else None)
         return {**headers, "user-agent": USER_AGENT}

@@ -16,7 +16,8 @@ from typing import Final
 
 # A large file is downloaded over this many parallel connections.
 CONNECTIONS: Final = 4
-PART_BYTES = 16 << 20  # Each connection requests this much at a time, because the Hub limits the number of requests.
+# Each range request asks for this many bytes. Ranges are large because the Hub rate-limits requests.
+PART_BYTES = 16 << 20
 # Small network reads are combined into chunks of about this size.
 PIECE_BYTES: Final = 2 << 20
 _GATHER_S: Final = 0.5  # Buffered data is passed on after this long, so that progress is visible on a slow link.

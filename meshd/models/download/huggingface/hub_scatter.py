@@ -244,7 +244,10 @@ class ScatteredDownload:
     def _pieces(
         self, remote: RemoteFile, extents: Sequence[_Extent], layers: LayerFiles
     ) -> Generator[tuple[_Extent, bytes], None, None]:
-        """Yield all bytes of a remote file in order, writing the newly downloaded ones and saving the progress regularly."""
+        """Yield all bytes of a remote file in order, from storage if they are already there and otherwise from the Hub.
+
+        Newly downloaded bytes are written to their files, and the offset reached is saved regularly.
+        """
         noted = self._noted(remote)
         at = 0
 
@@ -274,10 +277,9 @@ class ScatteredDownload:
                 yield extent, piece
 
     def _download(self, remote: RemoteFile, run: Sequence[_Extent]) -> Iterator[tuple[_Extent, bytes]]:
-        """Download extents, and yield their bytes.
+        """Download the adjacent byte ranges in ``run`` with one request, and yield each chunk with its range.
 
-        Adjacent extents share a request. The start of the file is read locally, since it was downloaded with the
-        header.
+        The start of the file is read from the local disk, because it was already downloaded to parse the header.
         """
         start = run[0].start
         end = run[-1].end

@@ -26,7 +26,8 @@ from meshd.vocabulary import is_model_name
 LIMIT_S = 5.0
 MAX_RESULTS: Final = 15
 _MAX_RESPONSE_BYTES: Final = 16 << 20
-_BYTES_PER_WEIGHT: Final = 0.61  # This average for Q4_K_M is used to estimate a model's size from its parameter count.
+# A model's size is estimated as its parameter count times this value, which is the average for Q4_K_M.
+_BYTES_PER_WEIGHT: Final = 0.61
 _CAPABILITY_BY_TASK: Final = {
     "feature-extraction": "embedding",
     "sentence-similarity": "embedding",
@@ -46,7 +47,7 @@ class _File(Struct, frozen=True):
 
 
 class _Header(Struct, frozen=True):
-    total: int | None = None  # This is the model's parameter count.
+    total: int | None = None  # The Hub reports the model's parameter count in this field.
     context_length: int | None = None
     chat_template: str | None = None
 

@@ -206,7 +206,10 @@ _SomeSpan = TypeVar("_SomeSpan", bound=_Span)
 
 
 def split_pieces(run: Sequence[_SomeSpan], at: int, pieces: Iterator[bytes]) -> Iterator[tuple[_SomeSpan, bytes]]:
-    """Split a byte stream that begins at offset ``at`` among the spans of ``run``, yielding each span with its bytes."""
+    """Split a byte stream that starts at file offset ``at`` into the byte ranges listed in ``run``.
+
+    Yields each chunk of data together with the range that it belongs to.
+    """
     waiting = iter(run)
     place = next(waiting)
     for piece in pieces:

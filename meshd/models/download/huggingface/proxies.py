@@ -42,7 +42,8 @@ def configure_proxies(endpoint: str) -> None:
                 )
             del os.environ[name]
     if any(map(os.environ.get, _PIP_CERT_VARIABLES)):
-        with suppress(OSError, ValueError, ImportError):  # The request will fail in the same way and report the cause.
+        # Errors are ignored here, because the next HTTP request fails in the same way and reports the cause.
+        with suppress(OSError, ValueError, ImportError):
             _use_named_certificates()
 
 

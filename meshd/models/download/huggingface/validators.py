@@ -27,7 +27,10 @@ class FileValidator:
         return cls(etag, ("X-Linked-ETag",) if is_hash(etag) else ("X-Linked-ETag", "ETag"))
 
     def contradicts(self, response: Any) -> bool:
-        """Return whether the headers of a response and its redirects state file versions, but not the expected one."""
+        """Return whether a response is for a different version of the file, judging by its headers and its redirects.
+
+        Returns False if none of the headers states a version.
+        """
         values = [hop.headers.get(name) for hop in (*response.history, response) for name in self.headers]
         versions = {value.removeprefix("W/").strip('"') for value in values if value}
         return bool(versions) and self.value not in versions
