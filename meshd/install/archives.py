@@ -24,11 +24,11 @@ from meshd.install.bootstrap import InstallFailed, architecture
 from meshd.install.shell import CommandResult
 
 RELEASE_URL: Final = f"https://github.com/ggml-org/llama.cpp/releases/download/{RELEASE}"
-# This is the file name of the OpenMP runtime library, which the Linux builds of llama.cpp need.
+# The Linux builds of llama.cpp need this OpenMP runtime library.
 OPENMP: Final = "libgomp.so.1"
 ORIGIN_FILE: Final = "origin.json"  # This file records which `Archive` a folder was unpacked from.
 TEST_LOAD_ARGS: Final = ("-P", "-m", "meshd.install.trial")  # These Python arguments test-load the library in a folder.
-# This is the timeout for test-loading a llama.cpp build. The test of each GPU has its own shorter timeout.
+# A test load of a llama.cpp build times out after this long. The test of each GPU has its own shorter timeout.
 TRIAL_LOAD_S: Final = 900.0
 
 # Only the libraries and their licences are unpacked, not the command-line tools and their helper libraries.

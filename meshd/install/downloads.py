@@ -24,13 +24,13 @@ from urllib.parse import urlsplit
 from meshd.install.bootstrap import PROGRESS_S, InstallFailed, note, pinned_context, pip_settings, trusted_certificates
 from meshd.staging import staging_folder
 
-CONNECT_S: Final = 15.0  # This is the connection timeout. It matches pip's, and restarts after each redirect.
+CONNECT_S: Final = 15.0  # Connecting times out after this long, as in pip. The timeout restarts after each redirect.
 # A download attempt fails if no data arrives for this long.
 STALL_S: Final = 30.0
 # A download fails after this many consecutive attempts without progress, which covers a five-minute network outage.
 ATTEMPTS: Final = 15
 INITIAL_ATTEMPTS: Final = 3  # Until the first byte has arrived, a download fails after this many attempts.
-PAUSE_S: Final = 1.0  # This is the delay before the first retry. It doubles with each further attempt.
+PAUSE_S: Final = 1.0  # The first retry waits this long, and the delay doubles with each further attempt.
 LONGEST_PAUSE_S: Final = 30.0
 # A download that is larger than this is rejected.
 MAX_BYTES: Final = 1 << 30

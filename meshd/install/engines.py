@@ -193,7 +193,8 @@ def _marking_unfinished(way: _InstallMethod) -> InstalledEngine:
     mark = location.unfinished_mark(kind.packages[0])
     if cut_short := mark.exists():
         for package in mark.parents[1].glob("*.dist-info"):
-            # pip writes RECORD last, but treats a package as installed even without it.
+            # This deletes the metadata of packages that the interrupted run left half-installed, so that pip installs
+            # them again. They lack the RECORD file, which pip writes last, but pip would still treat them as installed.
             if not (package / "RECORD").exists() and package.stat().st_mtime >= mark.stat().st_mtime:
                 shutil.rmtree(package)
     forget_installed()
@@ -202,7 +203,8 @@ def _marking_unfinished(way: _InstallMethod) -> InstalledEngine:
     try:
         added = way.attempt()
     except InstallFailed:
-        if not cut_short:  # pip has rolled back its changes.
+        # pip has rolled back this attempt, so the marker is needed only if an earlier attempt was interrupted.
+        if not cut_short:
             mark.unlink(missing_ok=True)
         raise
     mark.unlink(missing_ok=True)
@@ -311,7 +313,8 @@ class _LibraryInstaller:
 
     def offered(self) -> str:
         address, _, sha256 = str(self._sources.offer).rpartition("=")
-        # Only this URL may pin a TLS certificate, because the installer builds it from the invite that the user pasted.
+        # The certificate hash (pin) in this URL can be trusted, because the installer built the URL from the invite
+        # that the user pasted. No other download URL may supply a pin.
         pin = dict(parse_qsl(urlsplit(address).query)).get("pin")
 
         def fetch(sha256: str) -> Path:

@@ -69,7 +69,10 @@ def make(state: Path) -> Path:
 
 
 def drop_build(state: Path) -> None:
-    """Remove the active overlay if it contains a meshd build, so that the base installation runs again."""
+    """Remove the node's extra virtual environment (overlay) if it contains its own copy of meshd.
+
+    The node then runs the base installation again.
+    """
     link = link_of(state)
     if has_build(link) and _about(link):
         link.unlink()
@@ -77,9 +80,9 @@ def drop_build(state: Path) -> None:
 
 
 def for_node(state: Path, *, adds_engines: bool) -> Path | None:
-    """Return the overlay that a starting node should run from, or None.
+    """Return the extra virtual environment (overlay) that a starting node should run from, or None.
 
-    An overlay is created if ``adds_engines`` is true and the base installation is read-only.
+    An overlay is created if the node may install engines (``adds_engines``) and the base installation is read-only.
     """
     if is_entered():
         return None
@@ -93,10 +96,10 @@ def for_node(state: Path, *, adds_engines: bool) -> Path | None:
 
 
 def for_commands(state: Path) -> Path | None:
-    """Return the overlay that the CLI should run from to match the node's version, or None.
+    """Return the node's upgraded virtual environment (overlay) if the CLI should run from it too, or else None.
 
-    Code written by a sandboxed service must never run outside the sandbox, and code written by one user must never run
-    as another.
+    The overlay is not used if it may have been written by a sandboxed system service or by another user, because its
+    code would then run with rights that its writer lacks.
     """
     if is_entered() or (place := current(state)) is None or not has_build(place) or SYSTEM_UNIT.exists():
         return None

@@ -40,7 +40,8 @@ class Toolkit:
 
 NVIDIA_ON_WINDOWS: Final = "nvcuda.dll"
 _NVIDIA_ON_LINUX: Final = "libcuda.so.1"
-CUDA_12_4: Final = Toolkit(12040, 12000, "528", "551", (86, 89), 50)  # Driver version numbers differ on Windows.
+# The CUDA 12.4 build is for Windows, whose NVIDIA drivers have different version numbers than those for Linux.
+CUDA_12_4: Final = Toolkit(12040, 12000, "528", "551", (86, 89), 50)
 # Drivers before 550 cannot decompress this build's kernels.
 CUDA_12_8: Final = Toolkit(12080, 12040, "550", "570", (86, 89), 50)
 CUDA_13_5: Final = Toolkit(13050, 13000, "580", "for CUDA 13.5", (86, 89, 103, 120, 121), 75)
@@ -131,9 +132,10 @@ def loads(library: str) -> bool:
 
 # --- the Visual C++ runtime -------------------------------------------------------------------------------------------
 
-# This is the Visual C++ runtime library that the system must provide. Python ships the runtime's other files.
+# The system must provide this Visual C++ runtime library. Python ships the runtime's other files.
 _VISUAL_CPP: Final = "msvcp140.dll"
-# This is the minimum runtime version. With an older one, newer programs crash when they first lock a mutex.
+# The Visual C++ runtime must have at least this version. With an older one, newer programs crash when they first lock a
+# mutex.
 _OLDEST_VISUAL_CPP: Final = (14, 40)
 _VISUAL_CPP_URL: Final = "https://aka.ms/vs/17/release/vc_redist.{}.exe"
 # This matches the version in a DLL's VS_FIXEDFILEINFO structure.

@@ -31,7 +31,8 @@ WHEEL_NAME: Final = file_name("meshd", __version__)
 _PACKAGE: Final = Path(__file__).resolve().parent.parent
 _INFO: Final = f"meshd-{__version__}.dist-info"
 _TAGS: Final = "Wheel-Version: 1.0\nGenerator: meshd\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
-# Nodes serve the wheel without authentication, so this allowlist keeps out stray logs and backups in a checkout.
+# Only files with these suffixes are packed into meshd's wheel. Nodes serve the wheel without authentication, so it must
+# not include stray logs or backups from a checkout.
 _SUFFIXES: Final = frozenset(
     {".py", ".typed", ".c", ".h", ".cmake", ".txt", ".html", ".css", ".js", ".svg", ".sh", ".toml"}
 )

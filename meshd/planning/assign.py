@@ -56,7 +56,10 @@ def share(device: RoomDevice, layers: LayerRange) -> int:
 
 
 def throughput(devices: Iterable[RoomDevice], num_layers: int) -> list[int]:
-    """Return each layer's throughput, the sum of its holders' `share`. The slowest layer limits the room."""
+    """Return each layer's throughput, summed over all devices that hold the layer.
+
+    The slowest layer limits the throughput of the whole cluster.
+    """
     total = [0] * num_layers
     for device in devices:
         if device.layers is not None:
@@ -80,7 +83,8 @@ def context_of(parts: Iterable[tuple[LayerRange, int]], num_layers: int) -> int:
 _MIN_SPEEDUP: Final = 1.05
 # The context length is reduced only if that speeds up decode by this factor.
 _MIN_SPEEDUP_FOR_SHORTER_CONTEXT: Final = 1.1
-# These context lengths suffice for a long chat and for a coding agent, respectively.
+# The planner may shorten the context to one of these lengths to gain speed. They suffice for a long chat and for a
+# coding agent, respectively.
 _AMPLE_TOKENS: Final = (32_768, 65_536)
 _MAX_PARTITIONS_EVALUATED: Final = 6  # The full assignment is computed for only this many of the fastest partitions.
 
@@ -189,14 +193,18 @@ def ample_context(spec: ModelSpec) -> int:
 
 
 def _fast_ranges(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings) -> dict[NodeId, Decision]:
-    """Return ranges for free devices that decode clearly faster than the default assignment, if there are any."""
+    """Return layer ranges for the unassigned devices that decode clearly faster than the default assignment.
+
+    The result is empty if there are no such ranges.
+    """
     if all(device.layers is not None for device in devices) or not speeds_matter(devices):
         return {}
     able = (device for device in devices if device.layers is not None or sane_mb(device.capacity_mb))
     return dict(_search(spec, tuple(sorted(able, key=lambda device: device.node_id)), settings))
 
 
-@lru_cache(maxsize=16)  # Each plan and each election step repeats the same search several times.
+# The result is cached, because planning and assigning layers repeat the same search several times.
+@lru_cache(maxsize=16)
 def _search(spec: ModelSpec, devices: tuple[RoomDevice, ...], settings: ElectionSettings) -> dict[NodeId, Decision]:
     usual = _default_assignment(spec, devices, settings)
     replicas = min(*usual.replicas, settings.target_replicas)
@@ -217,7 +225,8 @@ def _search(spec: ModelSpec, devices: tuple[RoomDevice, ...], settings: Election
         (min(longest, ample_context(spec)), _MIN_SPEEDUP_FOR_SHORTER_CONTEXT),
     ):
         limit_us = best_us / gain
-        # The fastest route need not support the full context if another route does.
+        # Partitions that reserve no KV cache space are tried too, because the fastest route need not support the full
+        # context if another route does.
         for cut in (*cuts(0), *cuts(context)):
             if cut.time_us >= limit_us:
                 continue
@@ -296,7 +305,10 @@ def _most_replicated(
 
 
 def order(device: RoomDevice, settings: ElectionSettings) -> tuple[int, bytes]:
-    """Return a device's sort key: largest memory first, then rendezvous hash. Older releases also rank claims by this key."""
+    """Return the sort key that decides which device gets layers first: largest memory, then rendezvous hash.
+
+    Older releases use the same key to decide between nodes that claim layers at the same time.
+    """
     return -weight_budget(device.capacity_mb, settings), rendezvous(device.node_id, "order")
 
 
@@ -408,10 +420,12 @@ def _team(room: _Assignment, free: Sequence[RoomDevice], run: LayerRange) -> lis
     """
     for size in range(1, min(len(free), len(run)) + 1):
         teams = [_in_stage_order(free[:size])]
-        # With irregular shard boundaries, the largest indivisible group of layers may be the last.
+        # If the model can be sharded only at certain layers, its largest indivisible part may come last, so the
+        # reversed device orders are tried too.
         if isinstance(room.sizes.stride, tuple):
             teams += [teams[0][::-1], list(reversed(free[:size]))]
-        # The first stage stores the lookup table, which may fit on only a few disks.
+        # The first stage must store the per-layer embedding table, which may fit on only a few disks. Orders that start
+        # with the device that has the most space are therefore tried too.
         if room.sizes.table_bytes(run.start):
             first = max(free[:size], key=lambda device: room.budget(device, run.start))
             teams += [[first, *(device for device in team if device is not first)] for team in teams]
@@ -479,9 +493,10 @@ def _longest(room: _Assignment, team: Sequence[RoomDevice], run: LayerRange) -> 
 
 
 def _divide(room: _Assignment, team: Sequence[RoomDevice], run: LayerRange) -> Stages:
-    """Partition the layers ``run`` among ``team``, maximising context length first and speed second.
+    """Partition the layers ``run`` among the devices in ``team``, maximising context length first and speed second.
 
-    Existing shard boundaries are preferred if they slow a stage by less than the margin.
+    A shard boundary that other nodes already use is preferred, unless it makes the slowest stage slower by more than
+    the fraction `settings.margin`.
     """
     if len(team) < 2:
         return [(device, run) for device in team]
@@ -503,7 +518,10 @@ def _divide(room: _Assignment, team: Sequence[RoomDevice], run: LayerRange) -> S
 
 
 def _recut(room: _Assignment, stages: Stages, i: int, cut: int, slack_ms: float) -> Stages:
-    """Return the stages with stage ``i`` ending at ``cut``, or [] if that exceeds a memory budget or ``slack_ms``."""
+    """Return the stages with the boundary after stage ``i`` moved to layer ``cut``.
+
+    The list is empty if a stage would then exceed its device's memory, or take longer than ``slack_ms`` per token.
+    """
     (left, before), (right, after) = stages[i], stages[i + 1]
     if not before.start < cut < after.end:
         return []

@@ -16,10 +16,10 @@ from meshd.vocabulary import CAPABILITY_VERSION
 
 
 def is_away(directory: Directory) -> bool:
-    """Return whether this node has no nearby peer and the room's main site is elsewhere.
+    """Return whether this node is remote from the rest of its cluster, like a laptop on a trip.
 
-    The main site is the one with the public port through which this node connects. For a battery-powered device, any
-    distant member without a battery also counts as the main site.
+    It must have no nearby peer. In addition, it must either connect through a peer's public port, or have a battery
+    while some distant peer has none.
     """
     me = directory.me
     peers = [peer for peer in directory.peers if peer.is_here]
@@ -43,9 +43,9 @@ def _is_portable(member: Member) -> bool:
 
 
 def stands_aside(directory: Directory, model: Footprint, settings: ElectionSettings) -> bool:
-    """Return whether this node should offer no layers of a model, because it is remote and not needed.
+    """Return whether this node should hold no layers of a model, because it is remote and its peers suffice.
 
-    The layers of a member that has just failed still count if spares serve them from disk.
+    A failed peer's layers still count as covered while other nodes serve them from disk.
     """
     if not is_away(directory):
         return False
@@ -58,7 +58,8 @@ def stands_aside(directory: Directory, model: Footprint, settings: ElectionSetti
     held = [offer.layers for offer in offers if offer.layers]
     if not missing(held, model.spec.whole):
         return True
-    # If peers hold layers but none is loading, their ranges may be pinned manually, so the gap may never close.
+    # Peers may still load the missing layers if none holds layers yet, or if one is loading. Otherwise their ranges may
+    # have been set manually, and the missing layers may never be loaded.
     may_complete = not held or any(offer.loading for offer in offers)
     return may_complete and isinstance(judge(Room.of_members(others, settings, digest), model), Fits)
 
@@ -73,7 +74,10 @@ def runs_far_away(directory: Directory, digest: str) -> bool:
 
 
 def has_current_entry(directory: Directory, digest: str) -> bool:
-    """Return whether a peer can act as an up-to-date entry node. Older versions lack API routes and ignore newer settings."""
+    """Return whether some peer accepts API requests for this model and runs a recent enough meshd version.
+
+    Older versions lack some API routes and ignore newer settings.
+    """
     offers = (peer.advert.offer for peer in directory.peers if peer.is_here and peer.advert.entry)
     return any(offer.digest == digest and offer.capability_version >= CAPABILITY_VERSION for offer in offers)
 

@@ -31,7 +31,10 @@ def weight_budget(capacity_mb: float, settings: ElectionSettings) -> int:
 
 
 def usual_weights_mb(capacity_mb: float) -> float:
-    """Return the `weight_budget` in MB under the default settings, for a node whose settings are unknown."""
+    """Return the MB of a capacity that may hold weights under the default settings.
+
+    This is used for a node whose own settings are unknown.
+    """
     return weight_budget(capacity_mb, ElectionSettings()) / MB
 
 

@@ -18,7 +18,8 @@ from meshd.planning.room import RoomDevice
 from meshd.planning.token_time import TimedHop, fastest_hops, hop_times_us
 from meshd.vocabulary import GpuMemory, LayerRange, ModelSpec, NodeId
 
-# Every subset and order of this many devices is tried. Each extra device doubles the cost.
+# The search tries every subset and order of this many of the fastest devices. Each extra device doubles its running
+# time.
 _MAX_PERMUTED_DEVICES: Final = 5
 # The search considers at most this many devices. Those beyond `_MAX_PERMUTED_DEVICES` are tried only for the first
 # layers and in a fixed order.
@@ -35,7 +36,8 @@ class FastCut(NamedTuple):
 Reach = Callable[[RoomDevice, int], int]
 """A function that returns the largest end of a range that a device can hold from a given start layer."""
 _Reached = dict[int, FastCut]  # This maps each layer to the fastest partial route that reaches it.
-_Steps = dict[int, list[tuple[int, int]]]  # This maps a start layer to its (end layer, microseconds) options.
+# This maps a stage's start layer to its possible end layers, each with the time per token in microseconds.
+_Steps = dict[int, list[tuple[int, int]]]
 
 
 def fast_cuts(sizes: Sizes, devices: Sequence[RoomDevice], reach: Reach) -> list[FastCut]:

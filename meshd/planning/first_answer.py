@@ -54,7 +54,7 @@ def of_pull(stage: WaitPhase, capacity_mb: float) -> list[WaitPhase]:
         return [stage, WaitPhase("loading", size_bytes)]
     if stage.name == TRIAL_RUN:
         return [stage, *of_load(WaitPhase("fetching", size_bytes - int(capacity_mb * MB)))]
-    # The other nodes fetch and load their layers in the meantime.
+    # No time is added for the other nodes to fetch and load their layers, because they do that during these phases.
     return [stage, WaitPhase(TRIAL_RUN, size_bytes), WaitPhase("proving", size_bytes)]
 
 
@@ -101,7 +101,8 @@ class Estimator:
         samples = self._samples.setdefault(worker, deque([sample]))
         last = samples[-1]
         is_new_phase = last.phase.name != sample.phase.name or last.phase.share > sample.phase.share
-        # The time before the first progress may be only process start-up.
+        # Samples from before the first progress are discarded, because that time may have gone to process start-up and
+        # would understate the rate.
         has_just_begun = last.phase.share == 0 < sample.phase.share
         if is_new_phase or has_just_begun:
             samples.clear()

@@ -77,7 +77,10 @@ class Sizes:
         self._table_bytes = spec.table_bytes if isinstance(spec, PlannedSpec) else 0
 
     def table_bytes(self, start: int) -> int:
-        """Return the extra disk bytes for the model's lookup table, which only a range from layer 0 needs."""
+        """Return the disk space in bytes that a range from layer ``start`` needs for the per-layer embedding table.
+
+        Only the first pipeline stage stores that table.
+        """
         return 0 if start else self._table_bytes
 
     def allows(self, layers: LayerRange) -> bool:
@@ -114,10 +117,9 @@ class Sizes:
         return max(self._boundaries[bisect_right(self._boundaries, max(end, 0)) - 1], start)
 
     def reach_back(self, end: int, budget: int, limit: int) -> int:
-        """Return the first shard boundary, from ``limit`` on, such that the layers up to ``end`` fit in ``budget``
-        bytes.
+        """Return the start of the longest layer range that ends at ``end`` and fits in ``budget`` bytes.
 
-        Return ``end`` if nothing fits.
+        The start is a valid shard boundary and is not before ``limit``. Return ``end`` if nothing fits.
         """
         start = end
         while start > limit and self.bytes(start - 1, end) <= budget:
@@ -126,7 +128,10 @@ class Sizes:
 
 
 def check_fit(spec: ModelSpec, layers: LayerRange, capacity_mb: float, settings: ElectionSettings) -> None:
-    """Check that a device can hold a pinned range. Raises DoesNotFit with the cause and the shortfall in MB."""
+    """Check that a device can hold a layer range that the user chose with ``--layers``.
+
+    Raises DoesNotFit with the cause and the shortfall in MB.
+    """
     if layers.end > spec.num_layers:
         raise DoesNotFit(f"layers {layers} are not a valid range: {spec.name} has {spec.num_layers} layers (--layers)")
     if not Sizes(spec, settings.stride).allows(layers):

@@ -109,7 +109,7 @@ def plan(room: Room, model: Footprint, *, without: int | None = None, draft: Foo
 
 
 def _elected(room: Room, model: Footprint) -> dict[NodeId, Decision]:
-    """Simulate the election until it settles, and return each device's layers."""
+    """Simulate how the nodes assign layers among themselves until nothing changes, and return each device's layers."""
     settings = replace(room.settings, stride=model.stride)
     decisions = {device.node_id: too_small(model.spec, device.capacity_mb, settings) for device in room.devices}
     goal = planner.plan(EMPTY.resolved(model, room.devices, frozenset(decisions)), settings)

@@ -30,9 +30,11 @@ class ModelPart:
     layers: LayerRange
     size_bytes: int = 0
     movable: bool = True
-    pinned_by_turn: bool = True  # A shard cannot be evicted while it is loading or during its model's time slice.
+    # If this is true, the shard cannot be evicted yet, because it is still loading or its model's guaranteed time in
+    # memory has not ended.
+    pinned_by_turn: bool = True
     serving: bool = False
-    # This is the reason for the assignment. `Decision` lists the possible values.
+    # This records why the node was assigned these layers. `Decision` lists the possible values.
     why: str = field(default="stay", compare=False)
 
 
@@ -61,7 +63,7 @@ class PlannedModel:
     exclusive: frozenset[NodeId] = frozenset()
     stored: Mapping[NodeId, LayerRange] = field(default_factory=dict)
     resuming: frozenset[NodeId] = frozenset()
-    overflows: bool = False  # Layers that do not fit in memory may run from disk (see `Offer`).
+    overflows: bool = False  # If this is true, layers that do not fit in memory may run from disk.
 
     @property
     def resumed_share(self) -> float:
@@ -149,10 +151,10 @@ def working(directory: Directory) -> list[Member]:
 
 
 def layout_of(directory: Directory, views: Mapping[str, Directory], footprints: Mapping[str, Footprint]) -> Layout:
-    """Build the room's layout from its members' advertisements.
+    """Build a snapshot of which node holds which layers, from the members' gossip advertisements.
 
-    ``views`` and ``footprints`` describe this node's own models and are keyed by digest. The views include the
-    admission results.
+    ``views`` and ``footprints`` describe this node's own models and are keyed by digest. Each view lists the members,
+    and says whether their outputs for that model passed verification.
     """
     members = working(directory)
     models, parts = [], set[ModelPart]()

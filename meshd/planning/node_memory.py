@@ -60,7 +60,10 @@ class MemoryGrants:
 def divide_memory(
     capacity_mb: float, settings: ElectionSettings, models: Sequence[ModelUse], lent_bytes: int = 0
 ) -> MemoryGrants:
-    """Divide a capacity among ``models``, after subtracting the ``lent_bytes`` that borrowers such as draft models use."""
+    """Divide a node's memory among the weights and KV caches of ``models``.
+
+    ``lent_bytes`` is the memory already used for other purposes, such as draft models, and is subtracted first.
+    """
     budget = budget_bytes(capacity_mb, settings, [each.footprint for each in models])
     left_bytes = budget - lent_bytes - sum(each.occupied_bytes for each in models)
     parts = [(each.footprint.spec, each.in_memory[0]) for each in models if each.in_memory]
@@ -88,8 +91,8 @@ def kv_shares(
     of tokens, up to its model's context length. Any remainder is divided among all of them for concurrent requests.
     """
     reserve_bytes = _reserve_bytes(capacity_mb, settings)
-    # Weights may exceed their budget during a move, or after a new model has lowered it. The KV cache then shrinks, but
-    # keeps at least a quarter of its reserve.
+    # Weights may exceed their budget while the node switches to another layer range, or after adding a model has
+    # lowered the budget. The KV cache then shrinks, but keeps at least a quarter of its reserved memory.
     pool_bytes = max(reserve_bytes + free_bytes, reserve_bytes // 4)
     costs = [token_bytes(spec, layers) for spec, layers in parts]
     needs = [kv_bytes_for(spec, layers, spec.context) for spec, layers in parts]
@@ -104,12 +107,17 @@ def kv_shares(
 
 
 def released_tokens(spec: ModelSpec, layers: LayerRange, capacity_mb: int, models: int) -> int:
-    """Return the context limit of a node too old to advertise it. Its ``models`` share 20% of the capacity as KV cache."""
+    """Estimate the maximum context length of a peer whose meshd version is too old to advertise it.
+
+    Such a peer uses 20% of its capacity as KV cache, divided evenly among its ``models``.
+    """
     kv_bytes = int(capacity_mb * MB * _LEGACY_KV_RESERVE_FRACTION) // models
     tokens = tokens_held(as_stored(spec), layers, kv_bytes * 3 // 4 if spec.dtype in GGUF else kv_bytes)
-    if spec.dtype in SAFETENSORS:  # Older nodes round their buffer sizes up.
+    # Older nodes round their KV cache buffers up to a multiple of the step size, so only whole steps are usable.
+    if spec.dtype in SAFETENSORS:
         tokens -= tokens % _LEGACY_KV_STEP_TOKENS
-    if spec.dtype in GGUF or spec.dtype in SAFETENSORS:  # Older nodes grow a session's KV cache in whole steps.
+    # Older nodes grow a session's KV cache in fixed steps, so one step is left as headroom.
+    if spec.dtype in GGUF or spec.dtype in SAFETENSORS:
         tokens -= _LEGACY_KV_STEP_TOKENS
     return max(1, tokens)
 
@@ -156,7 +164,8 @@ def draft_size(small: Footprint, most_tokens: int, unused_bytes: int) -> DraftSi
 MIN_POOL_GROWTH: Final = 1.125
 # A token's activations in a forward pass take as much memory as this many hidden states (35 were measured).
 WORKING_ROWS: Final = 40
-# Disk-backed weights leave memory free for a pass of this many tokens. Reallocating a KV pool needs the same amount.
+# An engine that runs layers from disk leaves enough memory free of cached weights for a forward pass of this many
+# tokens. Reallocating a KV cache needs the same amount.
 RESERVED_ROWS: Final = 128
 # While disk-backed engines serve sessions, the in-memory engine keeps space to grow its KV cache by this factor.
 _POOL_GROWTH_FACTOR: Final = 1.5
@@ -187,11 +196,10 @@ class KvUse:
 
 @dataclass(frozen=True, slots=True)
 class CopyReserve:
-    """The memory that an engine's caches leave free, so that other engines can replicate its running sessions' KV
-    caches.
+    """The memory that an engine keeps free of cached data, so that the node can store replicated KV caches.
 
-    The engine computes the amount itself, because its pool grows as soon as a prompt arrives, before any other
-    component is notified.
+    The amount depends on the size of the running sessions. The engine computes it itself, because its KV cache grows as
+    soon as a prompt arrives, before any other component is notified.
     """
 
     fixed_bytes: int = 0
@@ -241,7 +249,8 @@ def divide_kv(
 
     if serving:
         own_bytes = shared_bytes * own.cost // serving_cost
-        # Disk-backed weights fill all the memory that they are granted, but only after a session has been restored from
+        # An engine that serves sessions from disk fills all the memory that it is granted with weights, so the
+        # in-memory engine then reserves extra space to grow. That starts only after a session has been restored from
         # its replicated KV cache.
         growth = _POOL_GROWTH_FACTOR if any(use.used_bytes for use in serving) else 1
         claim_bytes = min(own_bytes, int(growth * own.held_bytes))

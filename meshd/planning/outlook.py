@@ -14,7 +14,7 @@ from meshd.planning.planner import context_in, if_asked, plan
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import LayerRange, NodeId
 
-# A peer has this long to make the change that the plan assigns to it.
+# A peer has this long to start the change of layers that the placement plan assigns to it.
 PEER_STEP_TIMEOUT_S: Final = 10.0
 # If a peer misses that timeout, the planner treats its layers as fixed for this long.
 PEER_EXCLUSION_S: Final = 20.0
@@ -39,7 +39,7 @@ class Outlook:
         self._passive: dict[NodeId, float] = {}
 
     def see(self, layout: Layout, now: float) -> None:
-        """Plan again if the layout has changed, or a peer has not taken its planned step in time."""
+        """Recompute the placement plan if the layout has changed, or if a peer has not made its planned change in time."""
         passive = {node: until for node, until in self._passive.items() if now < until}
         for node, (_, since) in self._steps.items():
             if node != self._me and now - since >= PEER_STEP_TIMEOUT_S:

@@ -121,8 +121,9 @@ def _cover(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> L
     if after is None:
         return layout
     if any(part.pinned_by_turn and part.digest != model.digest for part in layout.parts - after.parts):
-        # Reserve the memory for the waiting request. Any model loaded there in the meantime would get its own time
-        # slice and delay the request further.
+        # A shard that must be evicted is still within its guaranteed time in memory. The nodes are reserved for the
+        # waiting request until then, because any other model loaded there would get the same guarantee and delay the
+        # request further.
         taken = {part.node for part in after.parts - layout.parts}
         return layout.fixing(taken) if model.demand >= Demand.WAITING else layout
     return after
@@ -131,7 +132,7 @@ def _cover(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> L
 def _awaits_others(layout: Layout, model: PlannedModel) -> bool:
     """Return whether placement should wait for more nodes to finish restarting, for example after a power cut.
 
-    It should if the nodes that are already back do not store all layers.
+    Placement waits if some nodes have just restarted, and the nodes that are back do not store all layers between them.
     """
     held = (part.layers for part in layout.parts if part.digest == model.digest)
     return bool(model.resuming) and 0 in counts(chain(held, model.stored.values()), model.num_layers)
@@ -243,7 +244,8 @@ def _widen_default(goal: Layout, before: Layout, covered: Iterable[PlannedModel]
     surplus = [
         part for other in others for part in _dispensable(goal, other, replace(default, nodes=frozenset(nodes)), 1)
     ]
-    # A shard that is only planned is marked as pinned, but dropping it costs nothing.
+    # Shards that are protected from eviction stay, unless this plan has only just added them. Those are not loaded yet,
+    # so dropping them costs nothing.
     leaving = [part for part in surplus if not (part.pinned_by_turn and part in before.parts)]
     return _longer(goal.changed(without=leaving), goal, default, settings) if leaving else goal
 
@@ -274,9 +276,10 @@ def _surplus(layout: Layout, model: PlannedModel, target: int) -> Iterator[Model
 
 
 def _dispensable(layout: Layout, owner: PlannedModel, taker: PlannedModel, keep: int) -> Iterator[ModelPart]:
-    """Yield the shards of ``owner`` on the nodes of ``taker`` that can all be evicted while ``keep`` replicas remain.
+    """Yield the shards of the model ``owner`` that can be evicted to make space for the model ``taker``.
 
-    If ``owner`` has a coverage gap, it cannot serve anyway, so any of its shards may be evicted.
+    Only shards on nodes that serve ``taker`` are considered, and ``keep`` replicas remain even if all are evicted. If
+    ``owner`` has missing layers, it cannot serve anyway, so any of its shards may be evicted.
     """
     stranded = not owner.is_placed(layout.parts)
     serving = {part for part in layout.parts if part.digest == owner.digest and part.serving}

@@ -37,7 +37,8 @@ from meshd.planning.token_time import speeds_matter, token_us
 from meshd.status.coverage import boundaries, counts
 from meshd.vocabulary import MB, LayerRange
 
-# Every order is tried for up to this many devices. Each extra device doubles the cost.
+# The check whether the devices can hold the whole model tries every order of up to this many devices. Each extra device
+# doubles its running time.
 _MAX_PERMUTED_DEVICES: Final = 8
 
 
@@ -78,11 +79,12 @@ def best_move(
     answers: bool = False,
     loaded: LayerRange | None = None,
 ) -> Move | None:
-    """Return the best move for the device ``mine``, which must hold layers, or None.
+    """Return the best change of layer range for the device ``mine``, which must hold layers, or None.
 
-    ``cooled`` means that the cool-down has passed, so moves other than filling a gap are allowed. ``stands_in`` means
-    that the device left its layers to fill a gap, and may add a missing replica during the cool-down. ``loaded`` is the
-    range in the engine's memory, if the node advertises less than that.
+    ``cooled`` means that enough time has passed since the device's last change. Until then it may only take layers that
+    no node holds, or add a missing replica if it earlier left its own layers to cover missing ones (``stands_in``).
+    ``answers`` says whether the cluster can serve requests now. ``loaded`` is the range in the engine's memory, if the
+    node advertises less than that.
     """
     room = _View(sizes, mine, others, settings, answers=answers, loaded=loaded)
     judged = (room.judge(new, cooled=cooled or stands_in) for new in room.reachable())
@@ -105,7 +107,7 @@ def still_worth(
 
 
 class _View:
-    """The room as one node sees it, with the coverage that remains without that node."""
+    """Evaluates the layer ranges that one node could move to, given the layers that the other nodes hold."""
 
     def __init__(
         self,
@@ -127,7 +129,7 @@ class _View:
         self.now = self.worth(self.old)
         self.answers = answers or self.now.uncovered == 0
         advertised = boundaries(d.layers for d in self.others if d.layers)
-        # Advertised boundaries may be out of range.
+        # Shard boundaries beyond the model's last layer are ignored, because a peer may advertise an invalid range.
         self.edges = {0, sizes.num_layers, *(edge for edge in advertised if edge < sizes.num_layers)}
         held = [d for d in (mine, *self.others) if d.layers and d.layers.end <= sizes.num_layers]
         self.context = context_of(
@@ -227,7 +229,11 @@ class _View:
         return sole and not beside and self.answers
 
     def _relieves(self, new: LayerRange) -> bool:
-        """Return whether moving to ``new`` frees enough memory for a chain of adjacent nodes to shift into a gap."""
+        """Return whether moving to ``new`` would indirectly help to cover layers that no node holds.
+
+        Taking layers from an adjacent stage frees its memory, so that it and the stages beyond it can shift towards the
+        missing layers.
+        """
         old = self.old
         shifts_up = new.start <= old.end < new.end and self._shifts_up(old.end, new.end)
         return shifts_up or (new.start < old.start <= new.end and self._shifts_down(old.start, new.start))

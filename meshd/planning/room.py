@@ -32,7 +32,9 @@ class RoomDevice:
     gpus: tuple[GpuMemory, ...] = ()
     ram_mb_per_s: int = 0
     disk_mb: int | None = None
-    shares: bool = False  # A device that shares its memory among models never loads more than its `budget`.
+    # This is true if the device divides its memory among several models. Its weights then never use the memory reserved
+    # for the KV cache.
+    shares: bool = False
 
     @classmethod
     def of(cls, advert: Advert) -> RoomDevice:
@@ -107,7 +109,9 @@ class Room:
     @classmethod
     def of_peers(cls, peers: Sequence[PeerEntry], settings: ElectionSettings, digest: str = "") -> Room:
         """Build a room from ``/mesh/peers``. If an older node reports no disk space, its disk counts as unlimited."""
-        ids = {peer.name: peer.node_id for peer in peers}  # A site is named after one of its nodes.
+        # ``/mesh/peers`` identifies a site (a group of nearby nodes) by the name of one of its nodes, so names must be
+        # mapped back to node ids.
+        ids = {peer.name: peer.node_id for peer in peers}
         devices = []
         for peer in filter(takes_part, peers):
             disks_mb = (model.disk_mb for model in peer.models if model.digest == digest)

@@ -10,12 +10,16 @@ from typing import Final, Protocol
 
 from meshd.vocabulary import Stride, slowest_s
 
-# Layers that no node is loading may still be claimed within this time, which allows for several rounds of the election.
+# The nodes are given this long to start loading unassigned layers, which allows for several rounds of deciding who
+# takes them.
 ELECTION_S: Final = 15.0
 
 
 def load_step_s(size_bytes: int) -> float:
-    """Return the seconds for which a load of this size may show no progress, since nodes advertise whole percentages."""
+    """Return how many seconds a healthy load of ``size_bytes`` may take without any visible progress.
+
+    Nodes advertise progress in whole percentages, so this is the time that 1% takes at the slowest expected rate.
+    """
     return slowest_s(size_bytes / 100)
 
 
@@ -46,19 +50,21 @@ class ElectionSettings:
     # Layers are reassigned for speed only if the slowest affected stage gets faster by this fraction.
     margin: float = 0.2
     settle_s: float = 2.0  # A node collects gossip for this long before its first decision.
-    claim_s: float = 2.0  # A node waits this long between claiming layers and loading them.
-    haste_s: float = 0.3  # This replaces `claim_s` while a request is waiting for the load.
+    # A node waits this long between announcing that it will take a layer range (a claim) and loading it.
+    claim_s: float = 2.0
+    haste_s: float = 0.3  # This shorter wait replaces `claim_s` while a request is waiting for the model to load.
     # Evicted layers are unloaded after this long without a running request, or half as long if there is no demand.
     quiet_s: float = 1.0
     claim_valid_s: float = 10.0
-    stalled_s: float = 30.0  # A claim expires after this long without progress.
-    idle_s: float = 8.0  # Peers stop waiting for a free node that has claimed nothing for this long.
+    stalled_s: float = 30.0  # A node's claim to a layer range expires if loading makes no progress for this long.
+    idle_s: float = 8.0  # Peers stop expecting a node without layers to take some if it has claimed none for this long.
     move_every_s: float = 30.0
     # After taking a layer range, a node waits this long before it changes ranges to improve speed.
     cool_down_s: float = 120.0
     # For this long after a peer leaves gracefully, nodes change their ranges only to cover missing layers.
     restart_s: float = 60.0
-    resume_s: float = 15.0  # After all nodes restart, the first ones wait this long for the rest of their replica.
+    # After the whole cluster restarts, the first nodes wait this long for the nodes that held the model's other layers.
+    resume_s: float = 15.0
     hold_s: float = 60.0
     hold_answer_s: float = 5.0
     retry_s: float = 15.0  # A failed load is retried after this delay.

@@ -26,14 +26,17 @@ from meshd.vocabulary import MAX_SPARES, MB, LayerRange, ModelSpec, NodeId, Node
 
 # A disk may serve layers only if it can read the weights that one token needs within this time.
 MAX_TOKEN_LATENCY_S: Final = 10.0
-# Layers need this multiple of their weights' size in disk space. Files are slightly larger than their weights, and a
-# spare that barely fits would soon be evicted.
+# Layers stored for failover need this multiple of their weights' size in disk space. Files are slightly larger than
+# their weights, and layers that barely fit would soon be evicted.
 _DISK_MARGIN: Final = 1.05
 
 
 @dataclass(frozen=True, slots=True)
 class SpareNode:
-    """A node's state for spare planning. ``held`` is the range in memory. If ``disk`` is None, it fetches no new spares."""
+    """A node's state, as needed to plan which layers it stores on disk for failover (spares).
+
+    ``held`` is the layer range in memory. If ``disk`` is None, the node fetches no new spares.
+    """
 
     node_id: NodeId
     held: LayerRange | None
@@ -47,7 +50,10 @@ class SpareNode:
 
 
 def spare_nodes(directory: Directory, digest: str) -> list[SpareNode]:
-    """Return the members that may keep spares of a model: present, not draining and not rejected by admission."""
+    """Return the members that may store a model's layers on disk for failover (spares).
+
+    They must be present, must not be draining, and must not have failed the verification of their outputs.
+    """
     return [
         SpareNode(
             node,
@@ -83,14 +89,14 @@ def lacking_a_replica(nodes: Sequence[SpareNode], num_layers: int, keeper: NodeI
 
 
 def slowest_bytes_per_s(spec: ModelSpec, layers: LayerRange) -> float:
-    """Return the minimum read speed in bytes per second that a disk needs to keep ``layers`` as a spare."""
+    """Return the minimum read speed in bytes per second that a disk needs to serve ``layers`` after a failover."""
     return read_bytes(spec, layers) / MAX_TOKEN_LATENCY_S
 
 
 def plan_spares(sizes: Sizes, nodes: Sequence[SpareNode], *, fill_gaps: bool = False) -> dict[NodeId, list[LayerRange]]:
-    """Return the spares that each node should keep, existing ones first.
+    """Return the layer ranges that each node should store on disk for failover (spares), existing ones first.
 
-    If ``fill_gaps`` is true, layers that no node holds are also fetched.
+    If ``fill_gaps`` is true, layers that no node holds in memory are assigned to disks too.
     """
     plan = _kept(sizes, nodes)
     whole = sizes.spec.whole
@@ -119,7 +125,8 @@ def unspared(
 def _cover_unheld_layers(sizes: Sizes, nodes: Sequence[SpareNode], plan: dict[NodeId, list[LayerRange]]) -> None:
     """Update ``plan`` so that layers that no node holds run from the disks that store them, preferring the fastest."""
     there = [node.held for node in nodes if node.held]
-    # Layers that are loading from local files will be ready as soon as a spare would be.
+    # Layers that a node is loading from local files count as covered, because running them from disk would not start
+    # any sooner.
     there += [node.loading for node in nodes if node.loading and node.stores(node.loading)]
     there += [spare.layers for node in nodes for spare in node.spares if spare.proven or node.stores(spare.layers)]
     for node in sorted(nodes, key=lambda node: (-node.disk.mb_per_s if node.disk else 0, node.node_id)):
@@ -131,7 +138,7 @@ def _cover_unheld_layers(sizes: Sizes, nodes: Sequence[SpareNode], plan: dict[No
 
 
 def _kept(sizes: Sizes, nodes: Sequence[SpareNode]) -> dict[NodeId, list[LayerRange]]:
-    """Return the existing spares to keep, by node.
+    """Return, for each node, the layer ranges that it already stores for failover (spares) and should keep.
 
     Among duplicates, a verified spare is preferred, then a fully stored one, then the one with the lowest node id.
     """
@@ -179,7 +186,9 @@ def _place(
 
     Nothing is added unless all of the layers fit, because partial coverage is useless.
     """
-    if sizes.table_bytes(gap.start):  # A spare would have to keep the lookup table in memory.
+    # A range that needs the per-layer embedding table gets no on-disk fallback, which would have to keep that large
+    # table in memory.
+    if sizes.table_bytes(gap.start):
         return
     added: dict[NodeId, LayerRange] = {}
     start = gap.start

@@ -78,7 +78,9 @@ def _planned(spec: ModelSpec, devices: Sequence[StoringDevice], settings: Electi
     """
     by_disk = []
     by_both = []
-    for device in devices:  # Treating disk space as the capacity, rather than as a cap on it, fills the disks evenly.
+    # The planner balances layers by memory capacity. Passing each device's disk space as its capacity therefore fills
+    # the disks evenly, which a disk limit alone would not do.
+    for device in devices:
         as_capacity_mb = capacity_with(device.free_bytes + device.begun(spec.whole), settings)
         by_disk.append(replace(device.participant, capacity_mb=as_capacity_mb))
         by_both.append(replace(device.participant, capacity_mb=min(as_capacity_mb, device.participant.capacity_mb)))

@@ -93,7 +93,10 @@ def reading_us(size_bytes: int, memory: int, gpus: Sequence[GpuMemory], ram_mb_p
 
 @lru_cache(maxsize=128)
 def hop_times_us(spec: ModelSpec, gpus: tuple[GpuMemory, ...], ram_mb_per_s: int, held: LayerRange) -> tuple[int, ...]:
-    """Return, for each layer of ``held``, the microseconds of a hop from that layer to the end of the range."""
+    """Return a stage's time per token in microseconds, for each layer of ``held`` at which the stage could start.
+
+    The stage always runs to the end of ``held``, and its time includes one network hop.
+    """
     layers_us = [
         sum(reading_us(size, memory, gpus, ram_mb_per_s) for memory, size in by_memory.items())
         for by_memory in reads(spec, gpus, held)
@@ -102,7 +105,7 @@ def hop_times_us(spec: ModelSpec, gpus: tuple[GpuMemory, ...], ram_mb_per_s: int
 
 
 def fastest_hops(spec: ModelSpec, devices: Iterable[RoomDevice]) -> list[TimedHop]:
-    """Return the fastest hop for each (start, end) pair that the held ranges allow, sorted by end."""
+    """Return the fastest pipeline stage for each layer range that some device can compute, sorted by end layer."""
     hops: dict[tuple[int, int], TimedHop] = {}
     for device in devices:
         held = device.layers

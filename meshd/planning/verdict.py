@@ -83,7 +83,8 @@ def judge(room: Room, model: Footprint | Estimate) -> Fits | TooLarge:
     return _by_plan(room.as_it_limits(model), model)
 
 
-@lru_cache(maxsize=64)  # This runs on every poll of the model list and for every word typed into a search.
+# The result is cached, because this runs on every poll of the model list and for every word typed into a search.
+@lru_cache(maxsize=64)
 def _by_plan(room: Room, model: Footprint) -> Fits | TooLarge:
     plan = forecast.plan(room, model)
     if plan.covered:
@@ -130,7 +131,10 @@ def _from_disk(short: TooLarge, disk_bytes: int, token_bytes: int) -> FitsFromDi
 
 
 def _spares_fill_gaps(room: Room, model: Footprint, plan: RoomPlan) -> bool:
-    """Return whether the holders' disks have space for the missing layers. Disk speed is checked later, on each device."""
+    """Return whether the layers that do not fit in memory would fit on the disks of the devices that hold the rest.
+
+    Disk speed is checked later, on each device.
+    """
     nodes = []
     for device, seat in zip(room.devices, plan.seats, strict=True):
         if seat.layers is not None:

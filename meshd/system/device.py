@@ -24,8 +24,8 @@ from typing import Final
 _ROOT: Final = Path("/")
 _HAS_PROC: Final = sys.platform in ("linux", "android")
 _OUT_OF_RESOURCES_ERRNOS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-# This sets whether efficiency cores are counted by default. As in llama.cpp, they are only used on Windows, unless the
-# workload was benchmarked with and without them.
+# This decides whether efficiency cores count as usable by default. As in llama.cpp, they do only on Windows. A caller
+# that benchmarks its workload with and without them can override this.
 _ALL_CORES: Final = sys.platform == "win32"
 # A core counts as a performance core if it has at least this fraction of the fastest core's capacity. ARM's little
 # cores reach at most 0.5, and its middle cores at least 0.6.
@@ -50,7 +50,7 @@ class Memory:
 class Gpu:
     """A GPU as the inference engine reports it. An ``integrated`` GPU shares the system's RAM."""
 
-    name: str  # This is the engine's name for the device, such as "CUDA0".
+    name: str  # The inference engine identifies the device by this name, such as "CUDA0".
     backend: str  # Examples are "cuda", "mps", "rocm" and "vulkan".
     model: str
     free_bytes: int

@@ -22,7 +22,7 @@ from typing import Final
 from meshd import system
 
 READERS: Final = 4  # This many reads run concurrently. A single reader leaves an SSD idle half of the time.
-READ_BYTES: Final = 2 << 20  # This is the size of each read. Larger reads are no faster.
+READ_BYTES: Final = 2 << 20  # Each read requests this many bytes. Larger reads are no faster.
 _SECTOR: Final = 4096  # Direct I/O requires the offset, length and buffer address to be multiples of this size.
 # A disk speed measurement performs at most this many reads.
 _SAMPLE_READS: Final = 64

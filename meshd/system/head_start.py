@@ -27,7 +27,8 @@ from meshd.system.state_folder import holder_of, write_whole
 # This file in the state folder records the commands of the workers to pre-launch at the next start.
 FILE: Final = "workers.json"
 WAIT_S: Final = 15.0  # A pre-launched worker that is not requested within this time is terminated.
-# This is the timeout for steps that can hang on a slow disk: listing a worker's files, or reaping a killed worker.
+# Steps that can hang on a slow disk, such as listing a worker's files or reaping a killed worker, time out after this
+# long.
 _DISK_S: Final = 1.0
 # Worker sockets get buffers of this size on macOS. It is roughly the default size on Linux.
 _SOCKET_BYTES: Final = 256 << 10
@@ -75,7 +76,8 @@ class HeadStart:
         self._file = state / FILE
         self._unasked = set(modules)
         with suppress(OSError, ValueError):
-            # Another node holds the state folder, so this start will fail. Do not take memory from that node.
+            # If another daemon has locked the state folder, this one will fail to start. No workers are launched then,
+            # because they would only take memory from the running daemon.
             if holder_of(state):
                 return
             commands = msgspec.json.decode(self._file.read_bytes(), type=list[ChildCommand])

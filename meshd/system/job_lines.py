@@ -18,9 +18,9 @@ class JobLine(msgspec.Struct, frozen=True, omit_defaults=True):
     """One line of a job's stderr. ``text`` is the human-readable form."""
 
     text: str
-    stage: str = ""  # Only progress lines name a stage.
+    stage: str = ""  # A progress line names the job's current step here. Other lines leave it empty.
     percent: int = 0
-    size_mb: int = 0  # This is the amount of data that the stage processes, or 0 if unknown.
+    size_mb: int = 0  # The current step processes this much data in total. The value is 0 if that is unknown.
     warning: str = ""
 
     @classmethod

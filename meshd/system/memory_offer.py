@@ -93,7 +93,7 @@ def of_linux(memory: device.Memory, total: int, root: Path = _ROOT) -> MemoryOff
     set_aside = 0
     with contextlib.suppress(OSError, ValueError):  # Android hides these files.
         for size in root.glob("sys/class/drm/card*/device/mem_info_vram_total"):
-            # Only integrated GPUs have this northbridge sensor.
+            # An integrated AMD GPU is recognised by its northbridge voltage sensor, which discrete GPUs lack.
             is_built_in = any(size.parent.glob("hwmon/hwmon*/in1_label"))
             if is_built_in:
                 set_aside = int(size.read_bytes()) - int(size.with_name("mem_info_vram_used").read_bytes())

@@ -322,6 +322,7 @@ def limit_memory(size: int) -> None:
 
 # --- sockets ----------------------------------------------------------------------------------------------------------
 
-# These read and write a non-blocking socket by descriptor. They run for every token, so they have no wrapper.
+# These functions read and write a non-blocking socket by descriptor. They are plain aliases, to avoid the overhead of
+# an extra call for every token.
 socket_read: Final = os.read
 socket_write: Final = os.write

@@ -23,9 +23,11 @@ Address = tuple[str, int]
 _NETLINK_SOCK_DIAG: Final = 4
 _SOCK_DIAG_BY_FAMILY: Final = 20
 _NLM_F_REQUEST: Final = 1
-_ANY: Final = 0xFFFFFFFF  # As a state mask this matches every state, and as a cookie it means "none".
-_HEADER: Final = struct.Struct("=IHHII")  # This is struct nlmsghdr.
-_REQUEST: Final = struct.Struct("=BBxxI36sIII")  # This is struct inet_diag_req_v2.
+# In a sock_diag request, this value selects all TCP states in the state mask, and means "no cookie" in the cookie
+# fields.
+_ANY: Final = 0xFFFFFFFF
+_HEADER: Final = struct.Struct("=IHHII")  # Each netlink message starts with this header (struct nlmsghdr).
+_REQUEST: Final = struct.Struct("=BBxxI36sIII")  # A socket lookup request has this layout (struct inet_diag_req_v2).
 _RESPONSE: Final = struct.Struct(
     "=4x4s56xII"
 )  # This reads both ports, the uid and the inode from struct inet_diag_msg.
@@ -66,8 +68,8 @@ def _look_up(source: Address, destination: Address) -> int:
     if _HEADER.unpack_from(reply)[1] != _SOCK_DIAG_BY_FAMILY:
         return NOBODY
     found, user, inode = _RESPONSE.unpack_from(reply, _HEADER.size)
-    # If the connection is gone, the kernel may return a listener on the same port. It also reports root as the owner of
-    # a closed socket.
+    # The reply is trusted only if both ports match and the socket has an inode. If the connection is gone, the kernel
+    # may return a listener on the same port, and it reports root as the owner of a closed socket.
     return int(user) if found == ports and inode else NOBODY
 
 

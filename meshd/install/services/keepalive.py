@@ -40,7 +40,7 @@ STOP_S: Final = 45
 _WRONG_USAGE: Final = 2
 # The log is rotated when it exceeds this size.
 _LOG_BYTES: Final = 10_000_000
-# This is the delay before a daemon that has exited is restarted.
+# The supervisor waits this long before it restarts a daemon that has exited.
 _PAUSE_S: Final = 2.0
 # This limits the wait for the last log output, because a worker may keep the pipe open after the daemon exits.
 _LOG_DRAIN_TIMEOUT_S: Final = 5.0

@@ -52,7 +52,7 @@ class LaunchdJob(Service):
     def start(self) -> None:
         self.stop()
         cure = "it needs a login at the Mac's screen" if self.per_user else "it needs sudo"
-        # The -k flag is needed because launchd may not have noticed the exit yet.
+        # The -k flag forces a restart even if launchd has not yet noticed that the old process exited.
         command = ["launchctl", "kickstart", "-k", self._target]
         shell.must(command, timeout_s=SERVICE_TIMEOUT_S, cure=cure, privileged=not self.per_user)
         self._await_start()

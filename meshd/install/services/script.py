@@ -16,7 +16,7 @@ from meshd.install.services import boot_files, keepalive
 from meshd.install.services.service import FileService, require_own, stop
 from meshd.system.state_folder import write_whole
 
-# This is the timeout for the `crontab` command.
+# The `crontab` command times out after this long.
 _CRONTAB_S: Final = 60.0
 # `crontab -l` prints these messages if the user has no crontab (Vixie cron and derivatives, fcron, BusyBox).
 _NO_TABLE: Final = re.compile(r"no crontab for|has no fcrontab|can't open '.*': No such file")
@@ -112,7 +112,7 @@ class TermuxBoot(BareScript):
     def uninstall(self) -> None:
         require_own(self._boot_script, boot_files.OWN_TERMUX_SCRIPT)
         super().uninstall()
-        shell.run(["termux-wake-unlock"])  # The start script acquired the wake lock.
+        shell.run(["termux-wake-unlock"])  # This releases the Android wake lock that the start script acquired.
 
     def warning(self) -> str:
         if Path("/data/data/com.termux.boot").exists():

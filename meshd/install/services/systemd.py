@@ -71,7 +71,8 @@ class SystemdUnit(FileService):
 
     def register(self) -> None:
         require_own(self.file, boot_files.OWN_UNIT)
-        # The unit can only grant access to an existing folder. `warning` reports if it could not be created.
+        # The models folder is created first, because the unit's sandbox can only allow writes to an existing folder. If
+        # creating it fails, `warning` tells the user.
         if models := self._models_dir():
             as_owner = ["runuser", "-u", self.owner, "--"] if system.is_admin() else []
             shell.run([*as_owner, "mkdir", "-p", models])

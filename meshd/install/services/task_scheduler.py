@@ -19,8 +19,8 @@ from meshd.vocabulary import HTTP_PORT, MESH_PORT
 
 _NAME: Final = "meshd"
 
-# This is the scheduled task's definition. It overrides the defaults, under which a task runs at a low priority and is
-# stopped after three days or on battery power.
+# This XML template defines the scheduled task. It overrides the defaults, under which a task runs at a low priority and
+# is stopped after three days or on battery power.
 _TASK: Final = """\
 <?xml version="1.0" encoding="UTF-16"?>
 <Task version="1.2" xmlns="http://schemas.microsoft.com/windows/2004/02/mit/task">
@@ -106,8 +106,10 @@ class ScheduledTask(Service):
         )
 
     def stop(self) -> None:
-        stop(self.pid)  # `schtasks /End` would not let the node drain.
-        stop(lambda: keepalive.holder(self.state))  # The daemon survives if its task was stopped with `schtasks /End`.
+        # The process is asked to stop directly, because `schtasks /End` would not let the node finish its requests.
+        stop(self.pid)
+        # The daemon is stopped separately, because it outlives a supervisor that was killed with `schtasks /End`.
+        stop(lambda: keepalive.holder(self.state))
 
     def _definition(self) -> str:
         # OpenSSH sets this variable to WORKGROUP, which is not valid in an account name.

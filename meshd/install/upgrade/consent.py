@@ -31,7 +31,11 @@ def is_given(config: Config) -> bool:
 
 
 def distrust(config: Config, sender: NodeId, *, keyed: bool) -> str:
-    """Return why another node's build may not run here even if the owner asks for it, or ""."""
+    """Return why a meshd build from the node ``sender`` cannot be trusted, or "" if it can.
+
+    This check applies even if the device's owner requested the upgrade. ``keyed`` says whether the cluster has a shared
+    key.
+    """
     if not keyed:
         return "its room has no mesh key, so anybody could be the sender"
     if config.upgrades_from and sender not in config.upgrades_from:

@@ -8,7 +8,8 @@ from msgspec import Meta
 
 from meshd.links.codec import Packed
 
-# This is the longest time that a new build may be given to be confirmed before it is rolled back.
+# A new build is rolled back unless it is confirmed within a time limit. A request may set that limit to at most this
+# value.
 MAX_TRIAL_S: Final = 86_400
 
 BuildHash = Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
@@ -74,9 +75,9 @@ class TryBuild(Packed, frozen=True):
 
 
 class BuildVerdict(Packed, frozen=True):
-    """A request that ends a new build's trial, by keeping the build or rolling it back.
+    """A request that tells a node to keep the new meshd build that it is testing, or to roll it back.
 
-    The new build itself must handle this request, so a build that could not be upgraded again is never kept.
+    The new build itself must handle this request. A build whose upgrade handling is broken is therefore never kept.
     """
 
     KIND: ClassVar[str] = "upgrade.verdict"

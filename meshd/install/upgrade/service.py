@@ -68,7 +68,9 @@ class UpgradeService:
         self._failure, self._problem = failure, trouble
         self._verdict_file = os.environ.get(trial.VARIABLE)
         self._phase: Phase = "trial" if self._verdict_file else "idle"
-        self._prepared: tuple[str, Path] | None = None  # This holds the prepared build's hash and its overlay folder.
+        # Once a new build is installed but not yet started, this holds its hash and the folder of its virtual
+        # environment.
+        self._prepared: tuple[str, Path] | None = None
         self.trial: trial.BuildTrial | None = None
         self.leave = trio.Event()
 

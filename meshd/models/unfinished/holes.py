@@ -118,7 +118,7 @@ def unfinished_tensor(file: str, tensor: str) -> str:
 
 
 def _may_have_zeros(piece: bytes | memoryview) -> bool:
-    """Sample a few bytes to check whether a chunk could contain a hole. This rules out nearly all real weights."""
+    """Sample a few bytes to check whether a chunk could contain a long run of zeros. Real weights rarely pass."""
     ends = bytes(piece[:_STUB_BYTES]), bytes(piece[-_STUB_BYTES:])
     return not all(map(any, ends)) or bytes(HOLE_BYTES // _PROBE_STEP) in bytes(piece[::_PROBE_STEP])
 

@@ -46,7 +46,7 @@ class _SearchedTensor(GgufTensor):
 
 
 def open_local_gguf(path: Path, watch: SourceWatch, *, trusts_zeros: bool) -> Gguf:
-    """Open a GGUF whose tensors raise ModelRefused when a read reaches a zero-filled hole."""
+    """Open a GGUF so that reading a tensor raises ModelRefused at the zero-filled gaps of an incomplete download."""
     watch.add(*gguf_parts(path))
     model = open_gguf(path)
     if _has_hole_in_header(model):
@@ -57,7 +57,7 @@ def open_local_gguf(path: Path, watch: SourceWatch, *, trusts_zeros: bool) -> Gg
 
 
 def local_tensors(folder: Path, tensors: Collection[TensorInfo], *, trusts_zeros: bool) -> list[GgufTensor]:
-    """Wrap a checkpoint's ``tensors`` so that they raise ModelRefused when a read reaches a zero-filled hole."""
+    """Wrap a checkpoint's ``tensors`` so that reading one raises ModelRefused if its download is incomplete."""
     search = None if trusts_zeros else HoleSearch()
     watch = SourceWatch()
     watch.add(*{folder / tensor.file for tensor in tensors})
@@ -93,7 +93,7 @@ def require_finished_text(path: Path) -> None:
 
 
 def _has_hole_in_header(model: Gguf) -> bool:
-    """Return whether a parsed header has a zero-filled hole in a string or in the token types."""
+    """Return whether a GGUF's metadata strings or token types have a long run of zeros from an incomplete download."""
     texts = (value for value in model.metadata.values() if isinstance(value, str))
     types = model.metadata.get("tokenizer.ggml.token_type")
     is_typed = bytes(map(bool, types)) if isinstance(types, list) else b""

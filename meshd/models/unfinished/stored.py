@@ -11,7 +11,7 @@ from meshd.models.unfinished.holes import ALLOW_ZEROS_HINT, HoleSearch
 
 
 class _SearchingHash:
-    """A tensor hasher that also passes each chunk to a `HoleSearch`."""
+    """A tensor hasher that also scans each chunk for the zero-filled gaps of an incomplete download."""
 
     def __init__(self, inner: RunningHash, tensor: TensorInfo, search: HoleSearch) -> None:
         self._inner = inner
@@ -29,14 +29,15 @@ class _SearchingHash:
 
 
 def searching(search: HoleSearch, new: NewHash) -> NewHash:
-    """Wrap the hasher factory ``new`` so that its hashers also feed ``search``."""
+    """Wrap the hasher factory ``new`` so that all hashed data is also scanned for zero-filled gaps by ``search``."""
     return lambda tensor: _SearchingHash(new(tensor), tensor, search)
 
 
 def why_unfinished(manifest: Manifest, search: HoleSearch, damaged: Collection[str]) -> str:
     """Return a message if the model was imported from an incomplete file, or else "".
 
-    Holes in ``damaged`` tensors are ignored, because they appeared later and will be repaired.
+    Runs of zeros in ``damaged`` tensors are ignored. Those tensors no longer match their hashes, so the zeros appeared
+    after the import and will be repaired.
     """
     kind, _, file = manifest.source.partition(":")
     holes = sorted(set(search.found).difference(damaged))
