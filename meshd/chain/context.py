@@ -64,8 +64,8 @@ def _widest(
         for member in directory.members.values()
         if _present(member) and member.advert.offer.digest == digest and (layers := member.advert.offer.layers)
     ]
-    # Layers that no node has in memory are covered by spares, which run them from disk. A spare can hold as many tokens
-    # as its node's in-memory layers can.
+    # Layers that no node has in memory can be run from disk by another node (a spare). Their context length is that of
+    # the spare's own in-memory layers.
     holders += [
         (spare.advert.offer.kv_tokens, spare.node_id, part)
         for gap in coverage.missing((layers for _, _, layers in holders), LayerRange(0, max(num_layers, 1)))
@@ -130,6 +130,6 @@ class AnnouncedContext:
         return bool(tokens)
 
     def tokens(self, directory: Directory, spec: ModelSpec, now: float) -> int:
-        """The context length to announce and to enforce."""
+        """Return the context length, in tokens, that this node reports to clients and enforces on their requests."""
         known = self._tokens if self.follow(directory, spec, now) else self._planned() or self._tokens
         return min(known or spec.context, spec.context)

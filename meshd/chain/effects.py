@@ -35,14 +35,14 @@ class Compute(Struct, frozen=True):
 
 
 class Abort(Struct, frozen=True):
-    """Withdraw the `Compute` with this ``ticket`` from the engine. No outcome is reported for it."""
+    """An instruction to cancel the forward pass whose id is ``ticket``. No outcome is reported for that pass."""
 
     session: SessionId
     ticket: int
 
 
 class Begin(Struct, frozen=True):
-    """Look up a prompt in the prefix cache, then report the outcome to `HopTable.settle`."""
+    """An instruction to look up a prompt in the prefix cache and report the outcome to `HopTable.settle`."""
 
     session: SessionId
     layers: LayerRange
@@ -66,7 +66,7 @@ class ReadLog(Struct, frozen=True):
 
 
 class TakeOver(Struct, frozen=True):
-    """Restore a session from its replicated KV state, then report the outcome to `HopTable.settle`."""
+    """An instruction to restore a session from its replicated KV cache and report the outcome to `HopTable.settle`."""
 
     session: SessionId
     layers: LayerRange
@@ -95,7 +95,7 @@ HopEffect = Send | Begin | Compute | Abort | ReadLog | TakeOver | Vacate | Forge
 
 
 class Emit(Struct, frozen=True):
-    """Hand new tokens to the client, in order."""
+    """An instruction to send newly generated tokens to the client, in order."""
 
     choices: tuple[Choice, ...]
 

@@ -157,7 +157,7 @@ class Trace(Struct, frozen=True, array_like=True):
     filled: Position
     windows: bool
     copied: Position = 0  # This many positions were restored from a replicated KV cache.
-    # The standbys are included only when they change.
+    # This lists the nodes that hold the stage's replicated KV cache. It is sent only when the list changes.
     standbys: Annotated[tuple[tuple[HexNodeId, LayerRange], ...], Meta(max_length=MAX_STANDBYS)] = ()
     others: Count = 0
 
@@ -203,7 +203,7 @@ class Step(Payload, frozen=True):
     recent: _Guess = ()
     guide: Guide | None = None
     drafts: DraftCount = 0  # The exit stage's MTP head is asked for this many draft tokens.
-    # The MTP head returns its drafts in groups of this size (see `first_drafts`).
+    # The MTP head returns its draft tokens in groups of this size (see `first_drafts`).
     draft_width: Annotated[int, Meta(ge=0, le=MAX_DRAFTS + 1)] = 0
 
     def __post_init__(self) -> None:
@@ -411,7 +411,7 @@ class Lost(_OfAttempt, frozen=True):
 
 
 class Ask(_OfAttempt, frozen=True):
-    """A progress query for the step (attempt, seq)."""
+    """A message that asks a stage for its progress on the step identified by ``attempt`` and ``seq``."""
 
     KIND = "chain.ask"
 
@@ -468,10 +468,12 @@ class Open(_OfAttempt, frozen=True):
     tenant: _Name
     reserve_tokens: Position = field(name="reserve")
     ids: bytes = b""
-    # This many trailing ids belong to a resumed response. Only hops with KV replication get them.
+    # When a response is resumed, this many of the ids at the end are its generated tokens. They are included only for
+    # stages that support KV replication.
     answered: Position = 0
     rank: _Rank = 0  # This is the queue priority, as in `Plan`.
-    # These ranges of earlier responses are sent as bytes, because lists in a message header must be short.
+    # These token ranges locate earlier responses in the prompt. They are encoded as bytes, because a message header
+    # allows only short lists.
     answers: Answers = ()
     marks: Marks = ()
     instructions: Position = 0  # This is the length of the system prompt, as in `Transcript`.

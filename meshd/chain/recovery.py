@@ -21,7 +21,7 @@ from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 
 class Replicas(Protocol):
-    """A session's view of the directory and the planner, for one model."""
+    """The interface through which a request finds replacement nodes for its model and queries their state."""
 
     def replace(
         self, layers: LayerRange, *, avoid: Collection[NodeId], arith: str, now: float, spares: bool = False
@@ -66,7 +66,10 @@ class Replicas(Protocol):
     def draining(self, node: NodeId) -> bool: ...
 
     def must_leave(self, node: NodeId) -> bool:
-        """Return whether the node is draining or failed verification, so requests must leave even if their tokens change."""
+        """Return whether requests must migrate away from the node, even if the move could change their output.
+
+        This applies to a node that is draining or has failed verification.
+        """
         ...
 
     def copies(self, node: NodeId) -> bool:
@@ -101,7 +104,7 @@ class Swap:
     to: NodeId
     reason: str
     exact: bool
-    from_disk: bool = False  # This is True if some of the layers now run on a spare.
+    from_disk: bool = False  # This is True if some of the layers now run from disk instead of from memory.
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +138,10 @@ def reroute(
     now: float,
     spares: bool = False,
 ) -> Rerouted:
-    """Return ``route`` with its ``bad`` hops replaced; ``tiers`` are the sets of nodes to avoid, strictest first."""
+    """Return ``route`` with its ``bad`` stages replaced.
+
+    ``tiers`` lists sets of nodes to avoid. They are tried in order, strictest first, until a replacement is found.
+    """
     tiers = list(tiers)
     hops: list[Hop] = []
     swaps: list[Swap] = []
@@ -325,7 +331,7 @@ class HopLiveness:
             self._heard[node] = max(at, self._heard[node])
 
     def discount_suspension(self, now: float) -> None:
-        """Reset all timers after this process was paused."""
+        """Restart every node's silence timer, because this process was suspended and could not receive traffic."""
         for node in self._heard:
             self._heard[node] = now
 
@@ -340,7 +346,7 @@ class HopLiveness:
         return node == self._self or node in self._reached
 
     def quiet(self, node: NodeId, now: float) -> bool:
-        """True when a PING has gone unanswered."""
+        """Return whether ``node`` has been silent for long enough to have missed a PING."""
         return node != self._self and node in self._heard and now >= self._due(node) + MISSED_PING_S
 
     def unheard_since(self, node: NodeId, at: float) -> bool:
@@ -470,7 +476,7 @@ class ReplacementPolicy:
         if not all(swap.exact or self._replicas.must_leave(swap.source) for swap in found.swaps):
             return None
         new = {hop.node_id for hop in found.route} - {hop.node_id for hop in route}
-        # Reject draining targets, or two yielding nodes could pass a request back and forth.
+        # Never migrate to a node that is itself shedding load, or two such nodes could pass a request back and forth.
         return None if found.missing or not found.swaps or any(map(self._replicas.draining, new)) else found
 
     def into_memory(self, route: Route, now: float, *, exactly: bool) -> Rerouted | None:

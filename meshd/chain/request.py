@@ -61,7 +61,7 @@ class GenerationRequest:
 
     @property
     def over(self) -> bool:
-        """Whether the ``forced`` tokens already make up the complete response."""
+        """Whether a resumed request has nothing left to generate, given the tokens that its client already has."""
         return len(self.forced) >= self.max_tokens or (bool(self.forced) and self.forced[-1] in self.eos_ids)
 
 
@@ -93,7 +93,7 @@ class Recovery:
     replayed_tokens: int
     exact: bool
     copied_tokens: int = 0
-    from_disk: bool = False  # This is True if the replacement is a spare.
+    from_disk: bool = False  # This is True if the replacement node runs the layers from disk.
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +145,9 @@ class Tokens(Struct, frozen=True, omit_defaults=True):
 
     choices: tuple[Choice, ...]
     prompt: tuple[Choice, ...] = ()  # With ``score_prompt``, this has the logprobs of all prompt tokens but the first.
-    cached_tokens: int = 0  # This repeats the count in `Finished`, which never arrives if the entry node fails.
+    # The number of cached prompt tokens is sent with each event, because the final `Finished` event never arrives if
+    # the entry node fails.
+    cached_tokens: int = 0
 
 
 @dataclass(frozen=True, slots=True)

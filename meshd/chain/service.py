@@ -31,9 +31,9 @@ from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
 from meshd.vocabulary import ModelSpec, NodeId, SessionId
 
-# This is the default limit on concurrent requests from this node's own clients.
+# By default, a node accepts at most this many concurrent requests from its own clients.
 MAX_REQUESTS: Final = 64
-# This is the default limit on the sessions for which this node computes layers.
+# By default, a node computes its layers for at most this many concurrent sessions.
 MAX_RELAYED: Final = 256
 
 
@@ -164,7 +164,8 @@ class ChainService:
         if not (ours and self._entry.deliver(source, message)):
             if not self._is_stray(message):
                 self._relay.deliver(source, message)
-            # After these messages, the entry node closes the stream itself.
+            # These messages can arrive before a session's first step, so keep the stream open. The entry node closes it
+            # later.
             step_may_follow = isinstance(message, Ask | Transcribe | Void)
             if not step_may_follow:
                 self._close_unless_served(message.session)

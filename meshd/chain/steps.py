@@ -42,7 +42,7 @@ _MAX_CHUNK_BLOCKS: Final = 4
 # Prefill chunks are enlarged only while they take at most this long on a CPU. This must stay well below
 # `reuse.prefix_lookup.MAX_LOOKUP_TIMEOUT_S`.
 _MAX_CHUNK_S: Final = 6.0
-# This is the corresponding time limit for a prefill chunk on a GPU. Only a software-emulated GPU reaches it.
+# On a GPU, a prefill chunk is sized to take at most this long. Only a software-emulated GPU reaches this limit.
 _MAX_GPU_CHUNK_S: Final = 60.0
 _CHUNK_BYTES: Final = 16 * MB  # This caps the hidden states that one chunk sends between two stages.
 # This caps the hidden states in flight, which may all queue up before the slowest stage or link.
@@ -133,7 +133,9 @@ class Attempt:
     chances: list[float] = field(default_factory=list)
     unacked: list[SentStep] = field(default_factory=list)
     answered: SentStep | None = None  # This is the most recently acknowledged step.
-    first_trail: tuple[Trace, ...] = ()  # The traces of the first reply with a token show how much each hop replayed.
+    # The per-stage statistics of the first reply that carried a token are kept, to report how many tokens each stage
+    # recomputed in a failover.
+    first_trail: tuple[Trace, ...] = ()
     reports: dict[tuple[NodeId, LayerRange], Progress] = field(default_factory=dict)
 
     @property
@@ -185,7 +187,7 @@ class Attempt:
         return self.unacked[0].seq if self.unacked else None
 
     def phase(self, hop: Hop) -> Phase | None:
-        """Return the oldest step's phase at ``hop``; None if its node has not reported."""
+        """Return how far ``hop`` has got with the oldest unacknowledged step, or None if its node has not reported."""
         report = self.reports.get((hop.node_id, hop.layers))
         if report is None:
             silent = not any(node == hop.node_id for node, _ in self.reports)
@@ -234,9 +236,11 @@ class StepBuilder:
         self.guided: dict[Hop, int] = {}
         # If this is True, later attempts ask stages that are out of memory to queue their steps (`Plan.queues`).
         self.queues = False
-        self._rank = request.rank  # This is the request's wound-wait priority when memory is short.
+        # This priority decides which request waits or is preempted when a stage runs out of memory.
+        self._rank = request.rank
         self._seq = 0  # This is the sequence number of the latest step.
-        self._planned: Plan | None = None  # The latest step's plan is cached here.
+        # The route and settings that all steps of an attempt share (their `Plan`) are cached here.
+        self._planned: Plan | None = None
         self._drafted = range(0)  # This range spans all positions that were ever sent as draft tokens.
 
     @property
@@ -443,7 +447,10 @@ class StepBuilder:
 
 
 def scored_rows(alternatives: int | None) -> int:
-    """Return the tokens per step for prompt scoring, whose logprobs must fit in the header of one reply."""
+    """Return the prefill chunk size, in tokens, for a request that asks for prompt logprobs.
+
+    A chunk's logprobs, with ``alternatives`` top tokens each, must fit in the header of one reply.
+    """
     return MAX_CHOICES if (alternatives or 0) <= 10 else MAX_CHOICES // 2
 
 

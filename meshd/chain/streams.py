@@ -27,7 +27,8 @@ from meshd.errors import BadFrame, LinkLost, MeshdError
 from meshd.links.interface import LinkReplaced, Links, Message, Stream
 from meshd.vocabulary import NodeId, SessionId
 
-BULK_ROWS: Final = 16  # Messages with more token positions than this use the bulk connection.
+# Messages with more tokens than this are sent on the separate connection for large transfers (the bulk connection).
+BULK_ROWS: Final = 16
 # At most this many messages can wait to be sent on one stream.
 OUTBOX_CAPACITY: Final = 128
 # At most this many messages that a node sends to itself can wait for delivery.
@@ -50,7 +51,9 @@ class _Outbox:
         self.put, self.take = trio.open_memory_channel[ChainMessage](OUTBOX_CAPACITY)
         self.waiting = 0  # This counts the messages that are queued but not yet sent.
         self.attempt: int | None = None
-        self.sequel: _Rows | None = None  # This identifies the message that would continue the last bulk message.
+        # This identifies the message whose tokens directly follow the last large message. It must use the same
+        # connection, or it could arrive first.
+        self.sequel: _Rows | None = None
 
     def offer(self, message: ChainMessage) -> bool:
         """Send ``message`` immediately if the queue is empty and the stream has space. Returns whether it was sent."""
@@ -183,7 +186,7 @@ class SessionStreams:
         self.at_once(lambda: self._deliver(source, message))
 
     def at_once(self, act: Callable[[], None]) -> None:
-        """Call ``act``, then deliver its loopback messages without a task switch."""
+        """Call ``act``, and then deliver the messages that it sent to this node itself, without yielding to other tasks."""
         if self._delivering:
             act()  # The outer call delivers any messages that this queues.
             return
@@ -248,12 +251,14 @@ class SessionStreams:
         except MeshdError as error:
             ended_by = error
         outbox = self._outboxes.get(place)
-        # Leave a newer stream's outbox alone, since the peer may be using it.
+        # Close the send queue only if it belongs to this stream, because the peer may already have opened a newer one.
         if outbox is not None and outbox.stream is stream:
             self._drop(place, outbox)
         if isinstance(ended_by, LinkReplaced):
             self._reconnected(place[0], place[1])
-        elif isinstance(ended_by, LinkLost):  # A peer that aborts only the stream reports its failure in a message.
+        elif isinstance(ended_by, LinkLost):
+            # Report only a lost connection. If a peer aborts just this stream, it reports the failure in a message of
+            # its own.
             self._lost(place[0], place[1], LossReason.RESET, None)
 
     def _decode(self, raw: Message, stream: Stream) -> ChainMessage | None:

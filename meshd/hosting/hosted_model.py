@@ -60,7 +60,7 @@ class NodeFacts:
     expires_s: float = math.inf  # The model's keep-alive expires in this many seconds.
     pull: tuple[str, float] | None = None  # This is the phase and progress of a pull from the model's source.
     partner: NodeId | None = None  # This is the other node of a tensor-parallel pair.
-    yields: bool = False  # This mirrors the --yield flag.
+    yields: bool = False  # This is True if the node gives up work while other programs need the device (``--yield``).
     yield_reason: str = ""  # This explains why the node is currently yielding to other programs.
     # This function takes the digest of a model on the room's model list, and returns the reason why each node does not
     # serve that model, keyed by node name. It returns None if the model is not listed.
@@ -90,7 +90,9 @@ class HostedModel(Protocol):
     chain: Chain
     embeddings: Embeddings
     vision: Vision | None
-    sticky: bool  # This is the default for a request's ``kv`` option.
+    # If this is True, requests keep their KV cache on one route by default, instead of running statelessly (the ``kv``
+    # option).
+    sticky: bool
     rng: random.Random  # This generates seeds for requests that specify none.
 
     def directory(self) -> Directory: ...

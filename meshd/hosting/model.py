@@ -87,13 +87,12 @@ async def fetch(
     if_newer: bool = False,
     for_answer: bool = False,
 ) -> None:
-    """Run `meshd pull` in a child process.
+    """Download a model by running `meshd pull` in a child process.
 
     ``layers`` limits the download. With ``if_newer``, a stored model is replaced only if its source has a newer
-    version. ``for_answer`` means that this node will serve the model next, and will perform a long trial run itself.
-
-    Raises ModelRefused if a retry cannot help (no source has the model, or it cannot be served). Otherwise a failure
-    raises LocalError with the child's last line.
+    version. ``for_answer`` means that this node will serve the model next, so if the model's first test run would take
+    long, the child leaves it to this node. Raises ModelRefused if a retry cannot help (no source has the model, or it
+    cannot be served). Any other failure raises LocalError with the child's last line of output.
     """
     asked = name if "@" in name or config.dtype not in SAFETENSORS else f"{name}@{config.dtype}"
     command = module_command("meshd", "pull", name_to_pull(asked), "--json")

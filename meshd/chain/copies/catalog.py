@@ -39,7 +39,10 @@ class CopyRecord:
         return min((place.have for _, place in parts), default=0)
 
     def foreign(self, arith: str) -> NodeId | None:
-        """Return a node that computed some of this state with numerics other than ``arith``, or None."""
+        """Return a node that computed some of this KV state with different floating-point arithmetic, or None.
+
+        ``arith`` is the hash of the arithmetic to compare with.
+        """
         return next((node for node, theirs in self.sources.items() if theirs != arith), self.transcript.foreign)
 
     def usable(self, wanted: Transcript, arith: str) -> int:

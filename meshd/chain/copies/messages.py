@@ -15,6 +15,7 @@ from meshd.inference.marks import Marks
 from meshd.links.codec import HexSessionId, Packed, Position
 from meshd.vocabulary import LayerRange
 
+# One message carries at most this many bytes of replicated KV cache.
 MAX_FRAGMENT_BYTES: Final = 512 << 10
 
 
@@ -43,9 +44,10 @@ class Fragment(Packed, frozen=True):
 
 
 class Ack(Packed, frozen=True):
-    """A standby's confirmation that it has stored the positions before ``have``.
+    """A standby's confirmation that it has stored the KV cache of the first ``have`` tokens.
 
-    In a stream's first acknowledgement, ``lacking`` lists the cache breakpoints whose snapshots the standby needs.
+    In a stream's first acknowledgement, ``lacking`` lists the prompt cache breakpoints for which the standby still
+    needs a snapshot of the model's recurrent state.
     """
 
     KIND = "copy.ack"

@@ -16,7 +16,7 @@ from typing import Final
 
 from meshd.chain.copies.messages import MAX_FRAGMENT_BYTES
 
-# This is the normal time between two fragments of replicated KV cache that are sent to the same peer.
+# Fragments of replicated KV cache are normally sent to a peer at this interval.
 SEND_INTERVAL_S: Final = 0.008
 # The sender slows down when the link's queueing delay exceeds this value.
 TARGET_DELAY_S: Final = 0.004
@@ -43,7 +43,8 @@ class Pacer:
         self._interval_bytes = 2 * MIN_FRAGMENT_BYTES
         self._gain = 1.0  # The rate doubles each round at first (slow start).
         self._bases = [math.inf, math.inf]
-        self._capacities = [0.0, 0.0]  # These are the peak bytes per second in the previous and the current period.
+        # The list holds the link's peak throughput, in bytes per second, for the previous and the current period.
+        self._capacities = [0.0, 0.0]
         self._base_until = self._changed_at = -math.inf
         self._round: list[float] = []
 
@@ -67,7 +68,8 @@ class Pacer:
         if now >= self._base_until:
             self._bases, self._base_until = [self._bases[1], math.inf], now + _BASE_RTT_PERIOD_S
             self._capacities = [self._capacities[1], 0.0]
-            # Halve the rate, so that self-inflicted queueing delay does not count towards the new base RTT.
+            # Halve the send rate to drain the link's queue, so that the new minimum round-trip time excludes any delay
+            # that this sender causes.
             self._resize(0.5, now)
         self._bases[1] = min(self._bases[1], now - sent_at)
         self.carried(size, sent_at, now)
@@ -92,6 +94,6 @@ class RateLimit:
         self._free_at = -math.inf
 
     def book(self, size: int, now: float) -> float:
-        """Reserve ``size`` bytes; return when they may be sent."""
+        """Charge ``size`` bytes to the bandwidth limit, and return the earliest time at which the next send may start."""
         self._free_at = max(self._free_at, now) + size / self.bytes_per_s
         return self._free_at

@@ -47,7 +47,8 @@ ACK_TIMEOUT_S: Final = 20.0
 RETRY_BACKOFF_S: Final = (1.0, 30.0)
 # The KV cache is exported in chunks called pieces. These are the lower and upper limits on their target size.
 PIECE_BYTES: Final = (128 << 10, 4 * MB)
-_PIECE_TRANSFER_S: Final = 0.25  # Within `PIECE_BYTES`, a piece is sized to take this long to transmit.
+# A chunk of KV cache is sized to take this long to transmit, within the limits of `PIECE_BYTES`.
+_PIECE_TRANSFER_S: Final = 0.25
 # Exported chunks of KV cache are limited to this size unless replication is far behind. An export blocks the engine,
 # and large buffers need fresh allocations at every step of the transfer.
 _SMALL_PIECE_BYTES: Final = 384 << 10
@@ -59,7 +60,8 @@ _POST_STEP_DELAY_S: Final = 0.003
 _FOLLOW_UP_DELAY_S: Final = 0.05
 _CAUGHT_UP_LAG_TOKENS: Final = 128  # A standby that lags by at most this many positions counts as caught up.
 _MAX_UNACKED_FRAGMENTS: Final = 16
-_MAX_ENDED_HOPS: Final = 64  # At most this many finished hops are queued for replication.
+# The replication queue holds the KV state of at most this many pipeline stages whose requests have finished.
+_MAX_ENDED_HOPS: Final = 64
 _MAX_CACHED_CONVERSATIONS: Final = 8  # A standby that joins later receives this many recent conversations.
 # A cached conversation is sent to a standby at most this many times, because the standby may be out of memory.
 _MAX_SEND_ATTEMPTS: Final = 3
@@ -88,7 +90,7 @@ class _StandbyStream:
     transcript_sent: int = 0
     snapshot_at: int = 0
     row_bytes: int = 0
-    lacking: Marks = ()  # The standby has requested the snapshots at these cache breakpoints.
+    lacking: Marks = ()  # The standby still needs snapshots of the recurrent state at these prompt cache breakpoints.
 
 
 @dataclass(slots=True)
@@ -104,7 +106,8 @@ class _ReplicatedHop:
     # This maps each failed standby to its next retry time and its current backoff in seconds.
     failed: dict[NodeId, tuple[float, float]] = field(default_factory=dict)
     preferred: frozenset[NodeId] = frozenset()  # These nodes were the conversation's most recent standbys.
-    placed: object = None  # The inputs of the last standby selection are kept to detect changes.
+    # The standbys are selected again only if the member list or the excluded nodes differ from this saved value.
+    placed: object = None
     new_rows: int = 0
     owed_ms: float = 0.0
     owed_rows: float = 0.0
@@ -152,7 +155,8 @@ class CopySender:
         self._replicated: dict[HopSession, _ReplicatedHop] = {}
         self._cached: deque[_CachedHop] = deque(maxlen=_MAX_ENDED_HOPS)  # The oldest entry comes first.
         self._newly_cached = trio.Event()
-        # This finished hop has a temporary engine session open for exporting its state.
+        # While the cached KV state of a finished stage is being exported through a temporary engine session, this
+        # refers to that stage.
         self._reopened: HopSession | None = None
         self._paths: defaultdict[NodeId, _PeerPacing] = defaultdict(_PeerPacing)
         self._nursery: trio.Nursery | None = None
@@ -182,7 +186,7 @@ class CopySender:
                 self._nursery = None
 
     def stepped(self, run: Run, ran: Ran | MeshdError) -> None:
-        """Record the cost of a step, and wake the hop's replication task if a transfer is due."""
+        """Record the cost of a forward pass, and wake the stage's KV replication task if a transfer is due."""
         if isinstance(ran, Busy):
             self._drop_reopened()
         hop = self._hops.hop(run.session, run.layers)
@@ -302,7 +306,8 @@ class CopySender:
                 _close(one, standby)
             one.feeds = {standby: one.feeds.get(standby) or _StandbyStream() for standby in chosen}
             one.preferred = frozenset(standby.node_id for standby in chosen) or one.preferred
-            # Do not report new standbys yet, because the entry node would move the request there immediately.
+            # The entry node moves a stage that runs from disk to its standby as soon as the standby is reported. A new
+            # standby has no KV state yet, so leave it out for now.
             if hop.stage.from_disk:
                 hop.standbys = tuple(standby for standby in hop.standbys if standby in chosen)
             else:
@@ -370,10 +375,11 @@ class CopySender:
         self._newly_cached.set()
 
     def _has_enough(self, one: _ReplicatedHop, feed: _StandbyStream) -> bool:
-        """Return whether a finished hop counts as fully replicated to a standby.
+        """Return whether a standby has received enough of a finished stage's state for replication to stop.
 
-        Recurrent state is large, so it may lag as it does during decode. No lag is allowed on a split route, because
-        the surviving node can merge only parts that end at the same position.
+        Recurrent state is large, so it may lag as it does during decode. No lag is allowed if the stage ran only some
+        of its engine's layers: after a failure, the surviving node must merge the layer ranges, which works only if
+        they end at the same token position.
         """
         engine = self._engine_of(one.hop)
         if engine is not None and engine.info.snapshot_bytes:
@@ -433,7 +439,8 @@ class CopySender:
         """
         hop = one.hop
         known = hop.transcript
-        # Append a dummy token, because a prompt's last token is never served from the cache.
+        # The engine always recomputes a prompt's last token. Append a dummy token, so that all the real ones come from
+        # the cache.
         ids = known.ids[: 4 * end] + bytes(4)
         answers = (*known.answers, (known.prompt_len, end))
         try:
@@ -478,7 +485,7 @@ class CopySender:
     async def _export_snapshot(
         self, engine: Engine, one: _ReplicatedHop, standby: Hop, feed: _StandbyStream, position: int
     ) -> int:
-        """Send one standby the latest snapshot up to ``position``, and return the snapshot's position."""
+        """Send a standby the latest snapshot of recurrent state at or before ``position``, and return its position."""
         path = self._paths[standby.node_id]
         async with path.turn:
             return await export_snapshot(
@@ -545,7 +552,8 @@ class CopySender:
             if not (one.unread_rows or engine.info.snapshot_bytes or engine.info.from_disk or standby.from_disk):
                 size = min(size, max(_SMALL_PIECE_BYTES, (end - feed.have) * feed.row_bytes // _BACKLOG_PIECES))
             made = await engine.export(Export(hop.session, hop.layers, standby.layers, feed.have, end, size))
-            # An older release would reject this piece as corrupt.
+            # The chunk omits tokens that have left the sliding attention window, which an older release would reject as
+            # corrupt.
             if made.windowless and not self._follows_turns(standby):
                 raise PeerError("a standby with an older meshd needs the tokens that have left the sliding window")
             await self._send_piece(one, standby, feed, made.piece, made.end)
@@ -579,10 +587,10 @@ class CopySender:
             raise BadFrame("the standby acknowledged another position")
 
     def _transcript(self, hop: HopSession, standby: Hop) -> Transcript:
-        """Return a hop's transcript in a form that is safe for ``standby``.
+        """Return the stage's token history (its transcript), adapted to the release that ``standby`` runs.
 
-        An older release would treat earlier responses as prefilled text, so for it the state is flagged as having
-        different numerics.
+        An older release does not know that generated tokens are computed differently from prompt tokens. If the prompt
+        contains earlier responses, the KV state is therefore flagged as not bit-exact for such a standby.
         """
         if not hop.transcript.answers or self._follows_turns(standby):
             return hop.transcript

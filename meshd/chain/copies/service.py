@@ -25,12 +25,13 @@ from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
 from meshd.vocabulary import Hop, LayerRange, NodeId
 
-# Before an engine closes, transferring its KV cache may take at most this long. The limit must be well below the time
-# for which other replicas promise to keep their layers.
+# An engine that is about to close may spend at most this long sending its KV cache to other engines. The other replicas
+# have promised to keep their layers loaded for a limited time, and this timeout must be well below that time.
 HANDOVER_TIMEOUT_S: Final = 5.0
 # When layers move from memory to disk, the old engine stays open this long so that entry nodes learn of the change.
 SPARE_ANNOUNCE_S: Final = 1.0
-# A handover tolerates this many tokens of lag per session, because decoding continues meanwhile.
+# Before an engine closes, its KV cache counts as transferred once the standbys lag by at most this many tokens per
+# session. Some lag is allowed because decoding continues during the transfer.
 _HANDOVER_LAG_TOKENS: Final = 4
 
 
@@ -78,7 +79,7 @@ class CopyService:
             nursery.start_soon(self._copy_into_memory)
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """Serve the stream of a `CopyOffer`."""
+        """Receive the KV cache that a peer replicates to this node, on a stream that starts with a `CopyOffer`."""
         async with self.serving(peer, stream):
             offer = CopyOffer.read_untrusted(message)
             engine, arith = self.exchanging(peer, offer.layers)
@@ -102,7 +103,11 @@ class CopyService:
         return [engine for engine in self._served.engines if self._served.layout_of(engine)]
 
     def exchanging(self, peer: NodeId, layers: LayerRange) -> tuple[Engine, str]:
-        """Return the local engine for ``layers`` and the peer's numerics fingerprint. Raises NotReady or RangeNotHeld."""
+        """Check that this node can exchange the KV state of ``layers`` with ``peer``.
+
+        Returns the local engine that holds those layers, and the hash of the peer's floating-point arithmetic. Raises
+        NotReady or RangeNotHeld.
+        """
         directory = self._roster.directory
         member = directory.get(peer)
         if not (member and directory.me and compatible(directory.me.running(layers), member.running(layers))):

@@ -12,6 +12,7 @@ class CopySettings:
     mbit: float | None = None  # This caps outgoing replication in Mbit/s. None uses all spare bandwidth.
     keep_s: float = 3600.0  # A finished session's state stays reusable for this long. 0 disables reuse.
     lag_ms: float = 100.0  # New KV cache entries are replicated once computing them has taken this many milliseconds.
-    # They are also replicated once this many tokens have accumulated. The threshold grows with the batch size.
+    # New KV cache entries are also replicated once this many tokens have accumulated. The threshold grows with the
+    # batch size.
     lag_rows: int = 16
     lag_s: float = 2.0  # KV cache entries that reach neither threshold are replicated at this interval.

@@ -43,7 +43,8 @@ class SnapshotSpacing:
     memory allocation and slow start.
     """
 
-    passed_rows: int = REPLAY_ROWS // 3  # This estimate applies until a transfer is measured.
+    # A transfer is assumed to last for this many decoded tokens until one has been measured.
+    passed_rows: int = REPLAY_ROWS // 3
     owed_ms: float = 0.0
     fresh: bool = False
     is_timed: bool = False
@@ -90,9 +91,10 @@ async def export_snapshot(
     position: int = MAX_POSITION,
     most_bytes: Callable[[], int] = lambda: SNAPSHOT_PIECE_BYTES,
 ) -> int:
-    """Export the latest snapshot at or before ``position``, and return the snapshot's position.
+    """Export the latest snapshot of recurrent state at or before ``position``, and return its token position.
 
-    ``put`` gets each piece with that position. Raises NeedRows.
+    ``put`` is called with each chunk of the snapshot and that position. Raises NeedRows if the engine no longer has the
+    state.
     """
     layer = part.start
     while layer < part.end:

@@ -39,7 +39,8 @@ class Standby:
         self.catalog = Catalog()
         self._settings, self._counters = settings, counters
         self._buffers: dict[Stream, bytearray] = {}
-        self._writers: Counter[tuple[SessionId, int]] = Counter()  # The key is the session and the engine's generation.
+        # This counts the open replication streams for each pair of session and engine instance.
+        self._writers: Counter[tuple[SessionId, int]] = Counter()
 
     async def serve(self, engine: Engine, peer: NodeId, arith: str, offer: CopyOffer, stream: Stream) -> None:
         """Store the KV cache chunks that arrive on a stream until it ends. An incomplete last chunk is dropped."""

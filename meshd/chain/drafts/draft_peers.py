@@ -26,8 +26,8 @@ log = logging.getLogger(__name__)
 
 # A peer has this long to load the draft model after being asked to. It may have to download the model first.
 INVITE_TIMEOUT_S: Final = 300.0
-REFUSAL_BACKOFF_S: Final = 60.0  # A peer that refuses is not invited again for this long.
-MAX_INVITATIONS: Final = 4  # One request tries at most this many peers.
+REFUSAL_BACKOFF_S: Final = 60.0  # A peer that refuses to run the draft model is not asked again for this long.
+MAX_INVITATIONS: Final = 4  # One request asks at most this many peers to run the draft model.
 _DEFAULT_DRAFT_COST: Final = 0.125  # A draft token is assumed to cost this fraction of a target model pass.
 # The draft model runs on a peer only if that is expected to be this many times faster than running it locally. The
 # margin exists because drafting uses the peer's memory, and advertised speeds are rough.

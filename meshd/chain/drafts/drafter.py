@@ -23,7 +23,7 @@ from meshd.vocabulary import SessionId
 
 # This many leading tokens are kept when the text is truncated, because they act as attention sinks (Xiao et al., 2023).
 ATTENTION_SINK_TOKENS: Final = 16
-_ENGINE_CALL_S: Final = 0.0003  # This is the round-trip time to the engine process.
+_ENGINE_CALL_S: Final = 0.0003  # Each call to the engine process is assumed to add this much latency.
 # The latency estimate decays by this factor per token, so that a slow drafter is eventually retried.
 _LATENCY_DECAY: Final = 0.998
 # This is the weight of a new sample in the moving average of the drafting latency.
@@ -36,7 +36,7 @@ _MAX_SAMPLE_RATIO: Final = 2.0
 class BeginLine(Packed, frozen=True):
     """The message that starts drafting for a request, with its prompt length and sampling settings.
 
-    ``tenant`` is a `tenant_key`.
+    ``tenant`` is the value from `tenant_key` that keeps different clients' prefix caches apart.
     """
 
     KIND = "draft.begin"
@@ -186,7 +186,8 @@ class LocalSequence:
                 self._have = min(self._have, error.have)
                 continue
             self._have, drafter.has_guessed = run.start + run.n, True
-            # The two vocabularies may be padded differently.
+            # Clamp the token id, because the draft model's vocabulary may be padded to a larger size than the target
+            # model's.
             token = min(drafter.token_of(ran.choices[-1]), drafter.vocab_size - 1)
             return DraftToken(self._seq, token, ran.compute_ms if run.n == 1 else 0.0)
 

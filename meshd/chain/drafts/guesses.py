@@ -21,7 +21,7 @@ class Drafts(Protocol):
 
     @property
     def source(self) -> str:
-        """The source's name as clients see it: model, head or text."""
+        """The name under which clients see this source: "model" (draft model), "head" (MTP) or "text" (prompt lookup)."""
         ...
 
     @property
@@ -39,7 +39,11 @@ class Drafts(Protocol):
         ...
 
     def propose(self, ids: Sequence[int], ahead: Sequence[int], most: int) -> tuple[int, ...]:
-        """Return up to ``most`` draft tokens. A source that has to compute them returns none, and calls `Wake` later."""
+        """Return up to ``most`` draft tokens.
+
+        If the tokens must be computed first, the result is empty, and the source calls its `Wake` callback once they
+        are ready.
+        """
         ...
 
     def close(self) -> None:

@@ -17,15 +17,17 @@ from meshd.vocabulary import Route
 
 _PRIOR_ACCEPTANCE_RATE: Final = 0.8  # This acceptance rate is assumed before any is measured.
 _PRIOR_WEIGHT: Final = 2.0  # The assumed rate counts as this many observed draft tokens.
-# The statistics decay by this factor per token, so that a poorly performing head is eventually retried.
+# The acceptance counts decay by this factor per token. The estimate thus returns to its prior, and an MTP head that
+# performed poorly is eventually tried again.
 _STATS_DECAY: Final = 0.99
 
 
 class HeadDrafts:
-    """One request's draft tokens from the MTP head.
+    """One request's draft tokens from the model's multi-token prediction (MTP) head.
 
-    ``guess_s`` is 0 if the exit stage has no head. ``anew`` is True if the route includes an older release, in which
-    case each token waits for all its drafts.
+    ``guess_s`` is the time per draft token in seconds, or 0 if the last stage has no MTP head. ``anew`` is True if the
+    route includes an older release, in which case a sampled token is returned only after all its drafts have been
+    computed.
     """
 
     source = "head"
@@ -36,7 +38,7 @@ class HeadDrafts:
         self.anew = False
         self._step = (-1, -1)  # This is the attempt and sequence number of the last reply.
         self._start = 0  # This many tokens were committed when the last reply arrived.
-        self._draft_tokens: tuple[int, ...] = ()  # These are the last reply's draft tokens.
+        self._draft_tokens: tuple[int, ...] = ()
         # This maps each future token position to the first draft token proposed for it. Only that proposal is sent for
         # verification.
         self._open: dict[int, int] = {}

@@ -23,7 +23,9 @@ _MIN_COPY_STREAK: Final = 4  # This many consecutive correct draft tokens show t
 # After an edit, a match of 1, 2, 3 or 4 tokens is accepted if it lies within the corresponding number of tokens from
 # the place where the response stopped copying earlier text.
 _RESUME_DISTANCES: Final = (8, 64, 512, 2048)
-_NEAR_BONUS: Final = 8  # A distant match must exceed a nearby one by more than this many tokens to win.
+# A match near the place where the response stopped copying is preferred, unless a match elsewhere is longer by more
+# than this many tokens.
+_NEAR_BONUS: Final = 8
 # An edit of at most this many tokens may be treated as a renamed identifier.
 _MAX_IDENTIFIER_TOKENS: Final = 8
 # This many preceding tokens are stored with a renamed identifier, to recognise where the rename applies.
@@ -38,8 +40,10 @@ _MATCH_LENGTHS: Final = (1, 2, 3, 4, 6, 8, 12, 16, 32, MAX_MATCH_TOKENS)
 _PRIOR_RATES: Final = (0.15, 0.3, 0.45, 0.55, 0.65, 0.8, 0.93, 0.97, 0.99, 0.995)
 # These initial acceptance rates apply instead to a match that continues after a small edit.
 _PRIOR_RATES_AFTER_EDIT: Final = (0.7, 0.91, 0.93, 0.95, 0.96, 0.97, 0.98, 0.985, 0.99, 0.995)
-_PRIOR_REJECTIONS: Final = 2.0  # The assumed rate has the weight of a sample with this many rejections.
-_STATS_DECAY: Final = 0.9  # The counts decay by this factor with each rejected draft token.
+# An initial acceptance rate is weighted as if it had been measured over enough draft tokens to see this many
+# rejections.
+_PRIOR_REJECTIONS: Final = 2.0
+_STATS_DECAY: Final = 0.9  # The counts of accepted and rejected draft tokens decay by this factor with each rejection.
 
 _ORIGINAL_TEXT: Final = 0  # This is the index of the original prompt and response in the list of searched texts.
 # This is the index of the reformatted and retokenized text in the list of searched texts.
@@ -58,9 +62,10 @@ class _TextPosition(NamedTuple):
 
 
 class _Rename(NamedTuple):
-    """A replacement of ``old`` tokens by ``new`` ones that the response has made.
+    """An identifier that the response has renamed from ``old`` to ``new`` while copying earlier text.
 
-    After one misprediction it is ``doubted``, and applies only where the tokens ``before`` precede it.
+    Later draft tokens apply the same rename. If that causes a rejection, ``doubted`` is set, and the rename then
+    applies only where the identifier follows the tokens in ``before``.
     """
 
     before: str
@@ -129,8 +134,10 @@ class LookupDrafts:
         self._match: _Match | None = None
         self._streak = 0  # This counts the correct draft tokens from the current match.
         self._break: _Break | None = None
-        self._renames: dict[str, _Rename] = {}  # The key is the first token of the old name.
-        self._unproven: _Rename | None = None  # This tentative rename is kept only if the match continues.
+        # Identifiers that the response has renamed are stored under the first token of their old name.
+        self._renames: dict[str, _Rename] = {}
+        # A newly detected rename of an identifier is held here until the next few draft tokens confirm it.
+        self._unproven: _Rename | None = None
         self._rates = [list(map(_HitRate, usual)) for usual in (_PRIOR_RATES, _PRIOR_RATES_AFTER_EDIT)]
 
     def chance(self, ids: Sequence[int], ahead: Sequence[int]) -> float:
@@ -207,7 +214,7 @@ class LookupDrafts:
         self._texts[_RETOKENIZED_TEXT] += _string(ids)
 
     def _take(self, token: str) -> None:
-        """Append a committed token, and score the draft token for its position."""
+        """Append a generated token to the searched text, and record whether the current match predicted it."""
         self._texts[_ORIGINAL_TEXT] += token
         if match := self._match:
             guess, behind = self._step(match.place)
@@ -284,7 +291,8 @@ class LookupDrafts:
         new = self._texts[_ORIGINAL_TEXT][broken.written : -near.length]
         if old == new or not near.resumed:
             return None
-        # For a pure insertion or deletion, assume that the rarer adjacent token is the rest of the name.
+        # If tokens were only inserted or only deleted, the rest of the renamed identifier is next to the edit. Assume
+        # that it is the rarer of the two adjacent tokens.
         if not (old and new):
             left = text[at - 1]
             right = text[at + len(old)]

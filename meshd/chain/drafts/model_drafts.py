@@ -24,7 +24,7 @@ from meshd.vocabulary import NodeId
 # If the draft model takes longer than this for a token, for example during its prefill, other sources of draft tokens
 # are used meanwhile.
 OVERDUE_S: Final = 1.0
-# This is the base timeout for computing one draft token.
+# The draft model has at least this long to compute one draft token before it counts as failed.
 DRAFTER_TIMEOUT_S: Final = 10.0
 # The timeout grows by this much per token of context, in case the draft model has to repeat its prefill.
 _TIMEOUT_PER_TOKEN_S: Final = 0.05
@@ -182,7 +182,7 @@ class ModelDrafts:
                 self._have = 0
                 line = drafter.line(self._begin)
                 try:
-                    # Move on if the drafter runs out of memory, fails or times out.
+                    # Fall back to the next node's draft model if this one runs out of memory, fails or times out.
                     with suppress(MeshdError, trio.TooSlowError):
                         while not drafter.closed:
                             await self._extend(line)

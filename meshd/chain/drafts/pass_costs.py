@@ -39,9 +39,10 @@ WIDE_ROWS: Final = (12, 16, 24, MAX_DRAFTS_IN_FLIGHT)
 MIN_SPEEDUP: Final = 1.08
 # A decode step waits for draft tokens at most this long, or for the duration of one forward pass if that is longer.
 MAX_DRAFT_WAIT_S: Final = 0.2
-# An extra token is first assumed to cost this small fraction of a pass, so that drafts get tried and measured.
+# Until it is measured, each extra token in a batch is assumed to cost this fraction of a forward pass. The value is
+# optimistic so that speculative decoding gets tried.
 _INITIAL_ROW_COST: Final = 0.03
-# Until the cost of an extra token has been measured, a narrow window holds at most this many tokens.
+# Until the cost of an extra token has been measured, a small verification batch holds at most this many tokens.
 _MAX_UNMEASURED_WIDTH: Final = 3
 _MEMORY_BOUND_ROWS: Final = 4  # A CPU is memory-bound up to this batch size, and further tokens cost more.
 _CPU_ROW_COST: Final = 0.25  # On a CPU in a busy room, an extra token typically costs this fraction of a pass.
@@ -69,7 +70,8 @@ _EWMA_WEIGHT_WIDE: Final = 0.5
 _EWMA_WEIGHT_OVERLAPPED: Final = 0.1
 # The measured slowdown of overlapping passes decays by this fraction with each pass that runs alone.
 _SLOWDOWN_DECAY: Final = 0.04
-# Costs that are measured only while drafting decay by this fraction per pass, so that drafting is retried.
+# Costs that can be measured only while drafting decay by this fraction per forward pass. Otherwise one high measurement
+# would disable drafting for good.
 _COST_DECAY: Final = 0.002
 # Confidence in the measured cost of an extra token decays by this fraction with each single-token pass.
 _CONFIDENCE_DECAY: Final = 0.007
@@ -162,7 +164,7 @@ class PassCosts:
 
     @property
     def quiet(self) -> bool:
-        """Whether a trial with draft tokens (`TRIAL_PLAN`) could measure their cost without delaying another request."""
+        """Whether the cost of drafting can be measured now: plain decoding is timed, and no other request is running."""
         return self._single_rows >= 2 and not self._others
 
     def learn(
@@ -229,12 +231,15 @@ class PassCosts:
             if (wide := self._row_cost.wide) is not None and wide > _HIGH_ROW_COST:
                 self._row_cost.wide = wide * (1.0 - _COST_DECAY)
         if self._alone is None or (self._single_rows == 2 and times.total_s < self._alone.total_s):
-            self._alone = times  # The second sample may replace the first, which includes building a graph.
+            # The first pass includes building the compute graph, so a faster second pass replaces its timing.
+            self._alone = times
         elif not overlapped:
             before_s = self._alone.total_s
             self._alone.approach(times, _EWMA_WEIGHT)
             if self._overlapped is not None:
-                if self._alone.total_s < before_s:  # Outside load has dropped, which speeds up overlapping passes too.
+                # Passes that run alone have become faster, so assume that overlapping passes have sped up by the same
+                # factor.
+                if self._alone.total_s < before_s:
                     self._overlapped.scale(self._alone.total_s / before_s)
                 self._overlapped.approach(self._alone, _SLOWDOWN_DECAY)
         else:
@@ -311,8 +316,8 @@ class PassCosts:
         drafting_s = times.drafting_s * self._relative_pass_cost(width) + width * guess_s
         interval_s = max(times.slowest_s * self._relative_pass_cost(width) + exit_s + _STEP_OVERHEAD_S, drafting_s)
         depth = min(math.ceil((pass_s + lag_s) / interval_s - 0.1), MAX_DRAFTS_IN_FLIGHT // width, deepest)
-        # Limit the steps in flight to half of this request's fair fraction, to leave the stages mostly free for other
-        # requests.
+        # If other requests are running, divide the pipeline depth equally among all requests and use only half of this
+        # request's part, so that speculative steps do not crowd the others out.
         if self._others:
             depth //= 2 * (1 + self._others)
         if depth < 2:

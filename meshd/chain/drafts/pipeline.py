@@ -39,8 +39,9 @@ _DRAFT_MODEL_PAUSE_TOKENS: Final = 16
 class Speculation:
     """The inputs for one request's speculative decoding: the draft sources and their measured costs.
 
-    Costs are kept per source, because on a single node an occasional window also wastes a precomputed step.
-    ``pipelines`` returns whether a node accepts speculative steps (`Offer.pipelines`).
+    Costs are kept per source, because a source that drafts only occasionally pays extra on a single node: its drafts
+    make the engine discard a decode step that was computed in advance. ``pipelines`` returns whether a node accepts
+    steps that consist only of draft tokens (`Offer.pipelines`).
     """
 
     sources: Sequence[Drafts] = ()
@@ -117,7 +118,8 @@ class Pipeline:
         """
         ids, ahead = self._steps.ids, attempt.guesses
         if wide_draft_count(attempt):
-            # A large batch of drafts may travel on the bulk connection, where a later step could overtake it.
+            # Send nothing behind a large batch of draft tokens. It may use the separate connection for large messages,
+            # so a later step could arrive before it.
             return ()
         if not attempt.pipelines or attempt.skipped or attempt.sent < len(ids) or not (best := self._best(attempt)):
             return ()
@@ -130,7 +132,7 @@ class Pipeline:
         return self._add(attempt, guess, source, chance) if len(attempt.unacked) < plan.depth else ()
 
     def drafts_wanted(self, attempt: Attempt) -> tuple[int, int]:
-        """Return how many draft tokens the next step requests from the MTP head, and their group size."""
+        """Return how many draft tokens to request from the MTP head in total, and how many it should return at a time."""
         if (head := self._head) is None or not (head.guess_s and attempt.windows):
             return 0, 0
         plan = self._plan(attempt, head, head.share)

@@ -50,7 +50,10 @@ class ChangeLine(Packed, frozen=True):
 
 
 class RemoteDrafter:
-    """A `ModelDrafter` on ``node``. Any error closes it, after which the node must be invited again."""
+    """A proxy for the draft model on the peer ``node``.
+
+    Any error closes the proxy, and the peer must then be asked to load the model again.
+    """
 
     def __init__(self, links: Links, node: NodeId, time: DraftLatency, vocab_size: int) -> None:
         self.links, self.node, self.time, self.vocab_size = links, node, time, vocab_size

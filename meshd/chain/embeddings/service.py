@@ -39,7 +39,8 @@ from meshd.vocabulary import Loading, NodeId, NodeStatus
 
 # A waiting request checks at least this often for failed replicas, overdue batches and timeouts.
 POLL_S: Final = 0.1
-# A request survives this long without a replica, so an engine can restart or another node can take over.
+# A request fails after no replica has been available for this long. The delay gives an engine time to restart, or
+# another node time to load the model.
 NO_REPLICA_TIMEOUT_S: Final = 15.0
 # A request fails after this long without progress, plus the slowest replica's time for the longest input.
 STALL_TIMEOUT_S: Final = 120.0
@@ -148,7 +149,8 @@ class EmbeddingService:
         fitting = [replica for replica in replicas if replica.longest >= request.longest]
         loads = {(m.node_id, m.advert.offer.loading) for m in members if self._offers(m) and m.advert.offer.loading}
         if loads - request.loads:
-            # Only new loading states count, so a load that keeps failing is not progress.
+            # Reset the stall timer only for a loading state that has not been seen before. A load that keeps failing
+            # and restarting repeats its states, and must not count as progress.
             request.loads, request.moved_at = (
                 request.loads | loads,
                 now,

@@ -21,11 +21,14 @@ from meshd.vocabulary import NodeId
 BATCH_TOKENS: Final = 1024
 # A request keeps this many batches in flight per replica, so that the next is ready when one finishes.
 BATCHES_PER_REPLICA: Final = 2
+# A slow batch runs for at least this long before it is also sent to a second replica.
 MIN_HEDGE_DELAY_S: Final = 0.5
 FAILURE_BACKOFF_S: Final = 0.5  # A replica gets no work for this long after a failed call.
 # A batch is overdue after this multiple of the fastest replica's expected time, including queueing.
 _HEDGE_FACTOR: Final = 3.0
-_MIN_BATCHES: Final = 8  # Batches shrink to reach this count, so that small requests are distributed too.
+# A request is split into about this many batches or more where possible, so that small requests also use several
+# replicas.
+_MIN_BATCHES: Final = 8
 _MIN_BATCH_TOKENS: Final = 64
 
 
@@ -117,7 +120,7 @@ class BatchScheduler:
                 return batch
         if not idle:
             return None
-        # The latest call for a batch determines its due time.
+        # If a batch is running on several replicas, the most recently started call determines when it is overdue.
         newest = {batch: due for (batch, _), due in self.calls.items()}
         # Allow more time before hedging if this replica is busy too.
         since = now - _HEDGE_FACTOR * replica.queued_tokens * replica.token_s

@@ -22,10 +22,11 @@ class AdmissionWait:
     """
 
     def __init__(self) -> None:
-        self._expires: dict[tuple[NodeId, int, int], float] = {}  # The key is the node, its epoch and its generation.
+        # Each deadline is keyed by the node id and two numbers that change when the node or its engine restarts.
+        self._expires: dict[tuple[NodeId, int, int], float] = {}
 
     def should_wait(self, directory: Directory, digest: str, route: Route, now: float) -> bool:
-        """Return whether ``route`` runs layers from a disk that a replica is about to serve from memory."""
+        """Return whether to wait, because ``route`` runs layers from disk that a new replica will soon serve from memory."""
         spared = [hop.layers for hop in route if hop.from_disk]
         if not spared and not self._expires:
             return False

@@ -51,7 +51,7 @@ class Attempts:
         return None if attempt is None or attempt.dead else attempt
 
     def next_number(self) -> int:
-        """Allocate the next attempt number. Messages outside any attempt use these numbers too."""
+        """Allocate the next attempt number. Cache lookups and route migrations take their numbers from the same counter."""
         self.number += 1
         return self.number
 
@@ -65,7 +65,7 @@ class Attempts:
         self._by_number[self.number] = self.current
 
     def acknowledge(self, end: int) -> None:
-        """Record that the exit stage has computed all positions up to ``end``."""
+        """Record that the last pipeline stage has computed all token positions up to ``end``."""
         for attempt in self._by_number.values():
             attempt.acknowledge(end)
 

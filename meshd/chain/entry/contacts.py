@@ -20,9 +20,10 @@ class Contacts:
     def __init__(self, session: SessionId, self_id: NodeId, far_ms: Callable[[NodeId], float]) -> None:
         self.liveness = HopLiveness(self_id, far_ms)
         self._session = session
-        self._touched: dict[NodeId, None] = {}  # This is an ordered set of the nodes that still need an `End`.
-        self._ticket = 0  # Watches are numbered so that stale reports can be recognised.
-        self._tickets: dict[NodeId, int] = {}  # This maps each node to the number of its current watch.
+        # These nodes must be sent an `End` message when the session closes. The dict serves as an ordered set.
+        self._touched: dict[NodeId, None] = {}
+        self._ticket = 0  # Link monitors are numbered, so that a late report from a replaced monitor can be ignored.
+        self._tickets: dict[NodeId, int] = {}  # This maps each node to the number of its current link monitor.
 
     def watch(self, route: Route, now: float) -> list[Watch]:
         """Start monitoring the nodes of ``route``, and return a `Watch` effect for each that was not yet monitored."""

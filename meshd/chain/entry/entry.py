@@ -98,7 +98,7 @@ class EntryParts:
     rng: random.Random
     max_sessions: int
     drafts: Sequence[DraftSource]
-    # This returns the context length of the planned placement (see `AnnouncedContext`).
+    # This callback returns the context length that the model will have once its planned layer assignment is loaded.
     planned_context: Callable[[], int]
 
 
@@ -122,7 +122,7 @@ class _ResponseStream:
         self._put, self._take = trio.open_memory_channel[Event | MeshdError](request.max_tokens + EVENT_SLACK)
 
     def started(self, planned: PlannedRoute) -> None:
-        """Emit `Started` with the route."""
+        """Send the client the `Started` event, which names the request's route."""
         self.put(Started(self.session, planned.hops, RouteUse(planned.mode, planned.signature)))
 
     def prefilled(self, read: int, cached: int, route: Route, lost: str = "") -> None:
@@ -174,7 +174,8 @@ def _nothing() -> None:
 
 def _penalises_drafts_alike(sampling: Sampling, spec: ModelSpec, directory: Directory) -> bool:
     """Return whether sampling penalties give the same tokens with and without drafts, on any failover route."""
-    # In older releases, the test model's penalties ignore tokens within the same step.
+    # In older releases, the synthetic test model leaves tokens of the same batch out of its repetition penalties, so
+    # batching draft tokens would change the output.
     if sampling.needs_history and spec.dtype == "hash":
         return False
     return _keeps_window(sampling, spec, directory)
@@ -221,7 +222,9 @@ class _RunningSession:
         """Report prefill progress to the request's observers, and to requests that share its prefix."""
         answer = self.answer
         core = self.core
-        if core.has_begun:  # Before the cache lookup finishes, an estimate would wrongly cover the whole prompt.
+        # Report progress only after the prefix cache lookup. Until then, cached tokens would be counted as work that
+        # remains to be done.
+        if core.has_begun:
             answer.prefilled(core.computed, core.cached, core.route, core.lost)
         if answer.prefill is None:
             return
@@ -355,8 +358,8 @@ class Entry:
         """Run a request only for its prefill. It has no client, and so does not count against the limit on requests."""
         members = [self._parts.roster.directory.get(node) for node in request.pinned]
         if len(members) > 1 and all(member and serves_parts(member) for member in members):
-            # These nodes may each have computed only some of their layers, which a list of pinned nodes cannot express.
-            # Let the cache lookup find the route instead.
+            # The chat's previous turn may have used only some of each node's layers, which a list of pinned nodes
+            # cannot express. Unpin the request, and let the prefix cache lookup find that route.
             request = replace(request, pinned=())
         if (spec := self._parts.served.spec) is not None:
             answer = _ResponseStream(self._new_id(), self._checked(request, spec), spec, Signal())
@@ -383,7 +386,7 @@ class Entry:
             self._carry(driven, driven.core.unreachable(node, why, trio.current_time(), attempt=attempt))
 
     def reconnected(self, session: SessionId, node: NodeId) -> None:
-        """Handle a replaced connection to ``node``."""
+        """Tell a session that the connection to ``node`` was re-established, so that it resends any lost messages."""
         if (driven := self._driven.get(session)) is not None:
             driven.core.reconnected(node, trio.current_time())
             driven.changed.set()
@@ -479,7 +482,9 @@ class Entry:
         # release does.
         if not all(offer.follows_turns for offer in offers):
             request = replace(request, answers=None)
-        drafted = drafted and not request.pictures  # A draft source would propose the placeholder ids of image tokens.
+        # Disable speculative decoding for prompts with images, because the images' placeholder ids could be proposed as
+        # draft tokens.
+        drafted = drafted and not request.pictures
         sources, wake = parts.drafts if drafted else (), partial(self._on_drafted, session)
         drafts = [begun for source in sources if (begun := source(request, wake, planned.hops))]
         chunk_rows = _chunk_rows(spec, parts.roster.directory, planned.hops)
@@ -555,7 +560,10 @@ class Entry:
         return core, driven.finished or "length"
 
     def _lead(self, driven: _RunningSession, prefill: LongPrefill) -> None:
-        """Make a session pause its prefill where the prompts of requests that share its prefix diverge."""
+        """Make a session pause its prefill at the end of each prefix that it shares with a waiting request.
+
+        The pause lets the waiting request reuse the KV state of that prefix.
+        """
         prefill.on_forks = lambda: self._carry(driven, driven.core.pause_at(prefill.forks, trio.current_time()))
         prefill.on_forks()
 

@@ -49,9 +49,10 @@ class Handover:
         return self._prepared is not None and self._prepared.is_ready
 
     def better_route(self, current: Attempt, recoveries: Sequence[Recovery], now: float) -> Rerouted | None:
-        """Return a route to prepare that avoids draining nodes or spares, or None.
+        """Return a route to migrate to if the current one uses a draining node or runs layers from disk, or else None.
 
-        A request whose failovers were all bit-exact stays on disk rather than move to a node with different numerics.
+        If all of a request's failovers were bit-exact, it keeps running from disk rather than move to a node whose
+        arithmetic could change its tokens.
         """
         if self._prepared or now < self._search_at or current.dead:
             return None

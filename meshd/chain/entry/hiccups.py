@@ -44,7 +44,7 @@ class OutageTracker:
         # cache.
         self._went_home = False
         self._reconnect = ReconnectDeadline()
-        self.listen_at = math.inf  # `returned` should next be called at this time.
+        self.listen_at = math.inf  # The next check for nodes that have reconnected (`returned`) is due at this time.
 
     @property
     def home(self) -> set[NodeId]:
@@ -76,7 +76,7 @@ class OutageTracker:
             self._home = None
 
     def heard(self, node: NodeId, at: float) -> None:
-        """Record traffic from a node."""
+        """Record that traffic arrived from ``node`` at time ``at``, which may end that node's outage."""
         absence = self._absences.get(node)
         if absence and not absence.is_hearsay and at >= absence.since + RECONNECT_DELAY_S:
             absence.is_over = True

@@ -41,8 +41,9 @@ class HopCaches:
         self._warm: frozenset[HopAddress] = frozenset()  # These hops started with ``cached`` tokens in their caches.
         self._has_failed_over = False
         self._transcribed: dict[NodeId, int] = {}  # This counts the token ids sent to each node.
-        # Prompt scoring uses different chunks, which may round differently. Sending no transcript prevents reuse of its
-        # state.
+        # A request for prompt logprobs is prefilled in chunks of a different size, which may change floating-point
+        # rounding. Its KV state must not be reused, so the stages are never sent the token ids that they need to cache
+        # it.
         self._transcribe_at = math.inf if request.score_prompt else now + TRANSCRIPT_INTERVAL_S
 
     # --- the lookup ---------------------------------------------------------------------------------------------------
@@ -81,7 +82,7 @@ class HopCaches:
         return True
 
     def opened(self, opened: Opened, source: NodeId) -> PrefixLookup | None:
-        """Record a hop's reply, and return the lookup if it is now complete."""
+        """Record a stage's reply to the prefix cache lookup, and return the lookup once all stages have replied."""
         if (lookup := self.lookup) is None:
             return None
         if opened.foreign is not None:
@@ -141,7 +142,7 @@ class HopCaches:
         return now >= self._transcribe_at and _is_settled(current)
 
     def transcribe(self, nodes: Iterable[NodeId], attempt: int, now: float) -> list[Send]:
-        """Send the transcript's new tokens to those of ``nodes`` that replicate their KV state."""
+        """Return the messages that send newly generated token ids to those of ``nodes`` that replicate their KV state."""
         self._transcribe_at = now + TRANSCRIPT_INTERVAL_S
         keeping = filter(self._replicas.copies, nodes)
         if self._steps.answers:

@@ -65,9 +65,11 @@ def stored(directory: Directory, digest: str, avoid: Collection[NodeId] = ()) ->
 
 
 def spare_start_s(directory: Directory, spec: ModelSpec, missing: Collection[LayerRange]) -> float:
-    """Return the maximum start-up time in seconds of the spares for the ``missing`` layers, or 0 if none is starting.
+    """Return how many seconds nodes may need to start running the ``missing`` layers from disk, or 0 if none is
+    starting.
 
-    A spare hashes, benchmarks and verifies its layers at disk speed. Its node withdraws them as soon as that fails.
+    Such a node first hashes, benchmarks and verifies the layers at disk speed. It stops advertising them as soon as one
+    of these steps fails.
     """
     offers = (member.advert.offer for member in directory.members.values() if member.state is NodeStatus.ALIVE)
     starting = {
@@ -97,7 +99,7 @@ def awaits_placement(directory: Directory, spec: ModelSpec) -> bool:
 
 
 class LoadingPace:
-    """Estimates the retry delay for loading layers from their progress between requests."""
+    """Estimates when a client should retry, from how fast the missing layers have loaded since an earlier request."""
 
     def __init__(self) -> None:
         self._missing: tuple[LayerRange, ...] = ()
@@ -132,8 +134,9 @@ def nodes_without_vision(directory: Directory) -> set[NodeId]:
 class DirectoryReplicas:
     """The replicas of the model ``digest`` that a request can use.
 
-    A ``guided`` request needs an exit stage that supports constrained sampling. If the prompt contains earlier
-    responses (``answers``), older releases count as having different numerics, because they prefill those in blocks.
+    ``guided`` means that the last stage must support constrained sampling. ``answers`` means that the prompt contains
+    earlier responses. Older releases prefill those like other prompt text, which rounds differently, so they do not
+    count as bit-exact replacements for such a request.
     """
 
     def __init__(
@@ -152,7 +155,8 @@ class DirectoryReplicas:
         self._directory = directory
         self._digest = digest
         self._standbys: list[tuple[NodeId, LayerRange]] = []
-        # The key is the node and whether it runs the layers from disk.
+        # This caches the hash of each node's floating-point arithmetic, keyed by the node and by whether it runs the
+        # layers from disk.
         self._ariths: dict[tuple[NodeId, bool], str] = {}
         self._remember(route)
 
@@ -241,7 +245,8 @@ class DirectoryReplicas:
 
     def _misreads(self, node: NodeId) -> bool:
         member = self._directory().get(node) if self._answers else None
-        # The synthetic test model computes prefill and decode identically.
+        # The synthetic test model ("hash") is exempt, because its results are the same for prefilled and decoded
+        # tokens.
         return member is not None and not member.advert.offer.follows_turns and member.advert.offer.arith != "hash"
 
     def pending(self, layers: LayerRange) -> bool:

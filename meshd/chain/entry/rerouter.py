@@ -19,7 +19,8 @@ from meshd.chain.steps import Attempt, StepBuilder
 from meshd.errors import Busy, MeshdError, StageUnavailable
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
-VERIFICATION_WAIT_S: Final = 1.0  # A request waits this long for layers that are about to be verified.
+# A request waits this long for a node that has loaded the missing layers to pass verification by its peers.
+VERIFICATION_WAIT_S: Final = 1.0
 # A request that has no usable route looks for one again at this interval.
 RETRY_S: Final = 0.05
 # A new request retries replicas that are at capacity for this long. That is longer than a stage takes to free a session
@@ -49,7 +50,8 @@ class BlockedFailover:
     reason: str
     until: float
     again_at: float
-    pending: bool = True  # This is passed to `StageUnavailable` if the wait times out.
+    # If the wait times out, this tells the `StageUnavailable` error whether the layers are expected soon.
+    pending: bool = True
 
 
 class Rerouter:
@@ -72,7 +74,8 @@ class Rerouter:
     ) -> None:
         self.hiccups = OutageTracker(replicas, route)
         self.stuck: BlockedFailover | None = None  # This is set while the request has no route but expects one.
-        self.resend_at = math.inf  # This is set when a dropped connection may have lost messages.
+        # The steps in flight are resent at this time. It is finite only after a dropped connection may have lost them.
+        self.resend_at = math.inf
         self._self = steps.entry
         self._steps = steps
         self._clock = clock
@@ -83,7 +86,8 @@ class Rerouter:
         self._resent = False  # This is True once the pending token's step has been resent.
         # The entry node cannot reach these nodes, but the adjacent hop has not reported them lost yet.
         self._refused: set[NodeId] = set()
-        self._place_by = math.inf  # Full nodes are retried for the pending token until this time.
+        # Nodes that are at capacity are retried until this time, which is reset for each token.
+        self._place_by = math.inf
         # This is True if a hop has reported since the last retry that it is only temporarily full.
         self._passing = False
 
@@ -114,12 +118,15 @@ class Rerouter:
         self._clock.no_stall(now)
 
     def record_resend(self) -> None:
-        """Clear the waiting state, because the outstanding steps or queries are being sent on a route."""
+        """Clear the blocked failover and the resend timer, because the outstanding messages are being sent again."""
         self.stuck = None
         self.resend_at = math.inf
 
     def record_chunk(self, attempt: Attempt) -> None:
-        """Record prefill progress and clear the nodes' failures, since every replica may drop out once in a long prefill."""
+        """Record that a prefill chunk has completed, and reset the nodes' failure counts.
+
+        Without the reset, a long prefill could run out of replicas although each had dropped out only once.
+        """
         self._replacements.record_success(attempt.nodes)
         self.hiccups.record_success(attempt.route, attempt.swaps, with_token=False)
 
@@ -133,7 +140,7 @@ class Rerouter:
         self.stuck = None
 
     def next_token(self) -> None:
-        """Forget what was tried for the previous token."""
+        """Reset the retry state, which applies to one token at a time."""
         self._replacements.next_token()
         self._place_by = math.inf
         self._resent = False
@@ -146,7 +153,10 @@ class Rerouter:
         return self._replacements.around(route, bad, _REASONS[why], reporter, now)
 
     def beside(self, route: Route, slow: set[NodeId], reason: str, now: float) -> Rerouted | None:
-        """Return a hedge route without the ``slow`` nodes, or None. Excluded silent nodes are monitored for their return."""
+        """Return a second route to run in parallel that avoids the ``slow`` nodes, or None.
+
+        Nodes that are avoided for being unresponsive are monitored, so that they can be used again when they return.
+        """
         found = self._replacements.beside(route, slow, reason, now)
         for swap in found.swaps if found and reason == "silent" else ():
             self.hiccups.lost(swap.source, now, is_hearsay=False, was_silent=True)

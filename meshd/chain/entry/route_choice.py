@@ -56,14 +56,14 @@ PLACEMENT_WAIT_S: Final = 15.0
 
 
 class RouteWait:
-    """One request's deadline, and its reasons to wait for missing layers."""
+    """Tracks one request's deadline, and how long the request may wait for missing layers to become available."""
 
     def __init__(self, began: float, deadline_s: float | None) -> None:
         self._began = began
         self._deadline_s = deadline_s
         # Once the missing layers were seen loading, the request also waits for their verification.
         self.waits_for_load = False
-        # Until this time, a node without layers may still start loading some.
+        # Until this time, the request waits for the missing layers to be assigned to a node that has none yet.
         self.settles_by = began + PLACEMENT_WAIT_S
         self.reconnect = ReconnectDeadline()
 

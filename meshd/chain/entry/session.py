@@ -88,8 +88,8 @@ MAX_LIVE_ATTEMPTS: Final = 3  # At most this many attempts (the original and its
 # Prefill pauses at most this long to let other requests reuse a shared prefix. After a longer pause, the stages would
 # treat the session as abandoned.
 MAX_PREFILL_PAUSE_S: Final = 0.9
-# A prefill that is expected to take at least this long is not hedged merely because a directly connected node misses a
-# PING.
+# If prefill is expected to take at least this long, one missed PING from a directly connected node does not start a
+# second route in parallel. The request waits for the node to time out instead.
 LONG_PREFILL_S: Final = 10.0
 # A step in one of these phases is waiting for the engine or is being computed by it.
 _IN_ENGINE: Final = (Phase.QUEUED, Phase.COMPUTING)
@@ -171,7 +171,7 @@ class Session:
 
     @property
     def scores(self) -> tuple[Choice, ...]:
-        """The scores of the prompt's tokens, for `Tokens.prompt`."""
+        """The logprobs of the prompt's tokens, if the request asked for them."""
         return self._steps.scores
 
     @property
@@ -196,7 +196,7 @@ class Session:
 
     @property
     def has_begun(self) -> bool:
-        """Whether the lookup in the hops' caches is over."""
+        """Whether the prefix cache lookup is over and the first steps have been sent."""
         return self._attempts.has_begun
 
     @property
@@ -321,7 +321,11 @@ class Session:
         return self._check_route(now)
 
     def deadline(self) -> float:
-        """Return when `tick` is next due. Call this just before waiting, since a much later tick counts as a suspension."""
+        """Return the time at which `tick` is next due, and remember that time.
+
+        Call this just before waiting. If `tick` is called much later than the remembered time, the session assumes that
+        this process was suspended.
+        """
         due = math.inf if self.over else self.due()
         self._clock.expect_tick(due)
         return due
@@ -530,7 +534,7 @@ class Session:
         return []
 
     def _begin_warm(self, lookup: PrefixLookup, now: float) -> list[Effect]:
-        """Start prefill after the cached prefix. A hop with a shorter prefix requests the missing tokens as usual."""
+        """Start prefill after the cached prefix. A stage that has cached less asks the previous stage for the missing inputs."""
         start, lacking = self._caches.reuse(lookup, self._window.most_ahead)
         self._window.skip_to(start)
         swaps = (*self._current.swaps, *lookup.inexact)
@@ -549,7 +553,7 @@ class Session:
         return effects
 
     def _contact(self, route: Route, now: float) -> list[Effect]:
-        """Send the transcript to the nodes that are new on ``route``, and start monitoring them."""
+        """Send the request's token ids to the nodes that are new on ``route``, and start monitoring them."""
         introductions = self._caches.introduce(self._contacts.unwatched(route), self._attempts.number)
         return [*introductions, *self._contacts.watch(route, now)]
 
@@ -573,7 +577,7 @@ class Session:
         return [Send(node, void) for node in sorted(self._contacts.reached(attempt.nodes))]
 
     def _next_token(self, now: float) -> list[Effect]:
-        """Request the next token, over the prepared route if it is ready."""
+        """Request the next token, first switching routes if a live migration is ready to complete."""
         if ready := self._handover.take(self._current, now):
             return self._begin(ready.route, ready.swaps, now)
         effects = self._pump(now)
@@ -608,7 +612,8 @@ class Session:
             return self._move(found, bad, now)
         if self._attempts.fall_back():  # An earlier, slow attempt is still running.
             self._progress(now)
-            # Hops that saw a later attempt no longer report on this one.
+            # Stages report failures only for the newest attempt that they have seen. If this older attempt is likely to
+            # fail, resend it under a new number so that the failure gets reported.
             return self._resend(now) if self._rerouter.is_loss_likely(self._current) else self._pump(now)
         if error := self._rerouter.wait(self.route, bad, why, found.missing, now):
             return self._fail(error)
@@ -640,7 +645,8 @@ class Session:
         self._attempts.give_up_all()
         self._handover.give_up()
         self._steps.guided.clear()
-        # Downstream hops may keep prompt state that a replacement node computed.
+        # During prefill, later stages may keep KV state that is based on a replacement node's output. Keep reporting
+        # such a replacement if it was not bit-exact.
         swaps = home.swaps if self._steps.begun else with_inexact(home.swaps, self._current)
         ends = self._contacts.end(sorted(left_behind), self._attempts.number)
         return [*ends, *self._begin(home.route, swaps, now)]
@@ -700,7 +706,10 @@ class Session:
         ]
 
     def _hedge_quiet(self, now: float) -> list[Effect]:
-        """Hedge around nodes that miss PINGs. A long prefill instead waits for directly connected nodes to time out."""
+        """Start a second route in parallel that avoids the nodes that have missed a PING.
+
+        During a long prefill, directly connected nodes are exempt, and are replaced only when they time out.
+        """
         quiet = self._contacts.quiet(self._current.nodes, now)
         prefill_s = (self._steps.prompt_len - self.cached) * self._hedge_timer.row_s
         if self._window.is_in_prefill and prefill_s >= LONG_PREFILL_S:
@@ -708,7 +717,7 @@ class Session:
         return self._hedge(quiet, "silent", now) if now >= self._hedge_timer.progress_at + MIN_HEDGE_DELAY_S else []
 
     def _suspect(self, now: float) -> list[Effect]:
-        """Find the hop that causes a stall, then hedge or re-send."""
+        """Find the stage at which the request is stalled, and then resend the step or try another route in parallel."""
         current = self._current
         self._hedge_timer.suspected(now, self._window.rows_ahead(current), self._clock.remaining_s(now))
         if current.dead:

@@ -30,7 +30,8 @@ class StepWindow:
         self, steps: StepBuilder, pipeline: Pipeline, *, chunk_rows: int, window_rows: int, expires: float
     ) -> None:
         self.acked = 0  # The exit stage has acknowledged this many positions.
-        self.forks: list[int] = []  # Prefill pauses at these positions.
+        # Prefill pauses at these token positions, so that other requests can reuse the prefix up to there.
+        self.forks: list[int] = []
         self._steps = steps
         self._pipeline = pipeline
         self._chunk_rows = chunk_rows
@@ -73,7 +74,9 @@ class StepWindow:
     def rows_ahead(self, attempt: Attempt) -> int:
         """Return the number of tokens that are in flight or must be replayed, not counting the one token of a decode step."""
         under_way = min(attempt.unacked[-1].end, len(self._steps.ids)) - self.acked if attempt.unacked else 0
-        if under_way:  # Assume the default window, because a smaller one does not make prefill chunks faster.
+        # The count determines a timeout, and a smaller send window does not make prefill faster. So count the tokens
+        # that would be in flight with the default window.
+        if under_way:
             under_way = max(under_way, min(self._steps.prompt_len - self.acked, WINDOW_ROWS))
         return max(0, under_way - 1) + attempt.replayed
 
@@ -84,7 +87,8 @@ class StepWindow:
         end = min(len(self._steps.ids), fork)
         while attempt.sent < min(end, self.acked + self._window_rows) and self._pipeline.window(attempt, now):
             n = min(self._chunk_rows - attempt.sent % self._chunk_rows, end - attempt.sent)
-            # End the step one block before the pause, because recurrent state is checkpointed at step boundaries.
+            # Recurrent state is checkpointed only at the end of a step. End this step one cache block before the end of
+            # the shared prefix (``fork``), so that there is a checkpoint at that position too.
             if attempt.sent < fork - BLOCK_TOKENS:
                 n = min(n, fork - BLOCK_TOKENS - attempt.sent)
             n = cut_after(self._steps.spans, attempt.sent + n) - attempt.sent

@@ -17,6 +17,7 @@ from meshd.chain.routing.splits import Pace
 from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
+# A request must make no progress for at least this long before it counts as slow enough to try a second route.
 MIN_HEDGE_DELAY_S: Final = 0.6
 # A second route is tried in parallel (a hedge) once a step has taken this multiple of its expected time.
 HEDGE_FACTOR: Final = 8.0
@@ -36,9 +37,10 @@ TRIES_LEFT: Final = 4
 
 
 class HedgeTimer:
-    """Decides when to poll the hops for progress (`Ask`) and when to hedge.
+    """Decides when to ask a slow route's stages for their progress, and when to try a second route (a hedge).
 
-    In its methods, ``rows`` counts the tokens to compute before the next progress, beyond one decode step.
+    In its methods, ``rows`` is the number of prefill or replay tokens that are still being computed, which lengthens
+    the timeouts.
     """
 
     def __init__(self, now: float) -> None:
@@ -67,7 +69,7 @@ class HedgeTimer:
         self.hedge_at = now + wait_s
 
     def token(self) -> None:
-        """Reset the backoff after a token."""
+        """Reset the exponential backoff of the hedge delay, because a token has arrived."""
         self._factor = 1.0
 
     def asked(self, now: float) -> None:
@@ -85,7 +87,7 @@ class HedgeTimer:
         self.hedge_at = max(self.hedge_at, self.progress_at + wait_s)
 
     def suspected(self, now: float, rows: int, left_s: float) -> None:
-        """Double the wait for the next hedge."""
+        """Record a suspected stall, and double the delay before the next parallel route (hedge) is tried."""
         self._factor *= 2.0
         self.hedge_at = now + self._wait_s(rows, left_s, self._factor)
 

@@ -68,7 +68,11 @@ from meshd.vocabulary import LayerRange, NodeId, Route
 
 
 class HeldSteps:
-    """Tracks the positions ``[0, have)`` that a hop's engine holds; those from ``sure`` on are unconfirmed."""
+    """Tracks which token positions are in a stage's KV cache.
+
+    The cache holds the first ``have`` positions. Those from ``sure`` onwards are draft tokens that have not been
+    confirmed yet.
+    """
 
     __slots__ = ("_guess", "have", "sure")
 
@@ -112,7 +116,7 @@ class HeldSteps:
         self._guess = ()
 
     def lost(self, have: int) -> None:
-        """Truncate to at most ``have`` positions."""
+        """Record that the KV cache now holds at most ``have`` valid token positions."""
         if have < self.have:
             self._guess = self._guess[: max(0, have - (self.have - len(self._guess)))]
             self.have, self.sure = have, min(self.sure, have)
@@ -130,9 +134,10 @@ NEED_ROWS: Final = 16 * FILL_ROWS
 # One `Need` message requests at most this many bytes, and the next is not sent while the backlog is larger than this. A
 # single `Fill` message may exceed the limit.
 NEED_BYTES: Final = 32 << 20
-# The first retry timeout of a `Need` assumes this bandwidth, which is that of poor Wi-Fi.
+# The initial timeout for fetching missing hidden states assumes this bandwidth, which is typical of poor Wi-Fi.
 _SLOW_BYTES_PER_S: Final = 2 << 20
-NEED_RETRY_S: Final = 1.0  # An unanswered `Need` is first retried after this delay, and then with exponential backoff.
+# A request for missing inputs (`Need`) is resent after this long without a reply, and then with exponential backoff.
+NEED_RETRY_S: Final = 1.0
 
 
 def fill_pieces(need: Need, spans: Spans) -> list[tuple[int, int]]:
@@ -162,10 +167,10 @@ class _Queued(Struct, frozen=True):
 
 @dataclass(slots=True)
 class _RowRequest:
-    """The progress of a request to the previous hop or the entry node for missing rows.
+    """The progress of a request to the previous stage or the entry node for the inputs of missing tokens.
 
-    The next `Fill` must start at ``next``, and rows before ``asked`` have been requested. ``since`` is the time of the
-    last `Fill`, or of the first request.
+    The next reply (`Fill`) must start at token position ``next``, and the positions before ``asked`` have been
+    requested. ``since`` is the time of the last reply, or of the first request.
     """
 
     key: tuple[int, int]
@@ -218,7 +223,7 @@ class HopSession:
         self._voided = (-1, -1)  # Speculative steps up to this (attempt, seq) are dropped.
         # The exit stage keeps the position and id of its last sampled token here.
         self._sampled: tuple[int, int] | None = None
-        self._latest = step  # This is the latest non-empty step.
+        self._latest = step  # This holds the most recent step that contained any tokens.
         self._queue: deque[_Queued] = deque()  # These steps are waiting to run.
         # These are the received inputs for missing tokens. They are computed before the queued steps.
         self._fills: deque[Fill] = deque()
@@ -236,7 +241,7 @@ class HopSession:
         self._reads: dict[int, tuple[Need, NodeId]] = {}
         self._tickets = tickets
         self._filled = 0  # This counts the tokens replayed since the last reply.
-        # The attempt and node of the last `Lost` are kept to avoid duplicate reports.
+        # The attempt and node of the last reported link failure are kept, so that it is not reported twice.
         self._reported_loss: tuple[int, NodeId] | None = None
 
     @property
@@ -246,7 +251,7 @@ class HopSession:
 
     @property
     def final(self) -> int:
-        """The number of positions that are not drafts."""
+        """The number of tokens in the KV cache, excluding unconfirmed draft tokens."""
         return self._held.sure
 
     @property
@@ -294,8 +299,8 @@ class HopSession:
             return []
         if step.guide is not None and len(step.plan.route) == 1:
             guide = step.guide
-            # The guide of a speculative step omits the response's recent token ids, so take them from the step's other
-            # fields.
+            # Constrained sampling needs the response's recent token ids. A speculative step leaves them out of its
+            # ``guide``, so take them from the step's other fields.
             if step.speculative:
                 guide = structs.replace(guide, ids=(*step.recent, *step.guess[: step.start - step.final + 1]))
             self._guide = guide.after(self._guide)
@@ -469,7 +474,8 @@ class HopSession:
 
     def preempted(self) -> list[Effect]:
         """Report to the entry node that a higher-priority session has preempted this hop."""
-        if self.attempt < 0:  # The hop was only being prepared, so no attempt depends on it.
+        # The stage was only building its KV cache for a planned migration, so there is no running route to notify.
+        if self.attempt < 0:
             return []
         return [self._lost(self.attempt, LossReason.FULL, "preempted by an earlier request", passing=True)]
 
@@ -727,7 +733,9 @@ class HopSession:
         hold_ms = (now - item.arrived) * 1000.0
         trace = Trace(ran.compute_ms, hold_ms, self._filled, self.windows, self._copied, standbys, self.others)
         trail = (*step.trail, trace)
-        if step.emit:  # Reset the counts only now, because the entry node reads them from replies that carry a token.
+        # The entry node reads the counts of replayed and restored tokens only from replies that carry a sampled token,
+        # so they accumulate until such a step.
+        if step.emit:
             self._filled = self._copied = 0
         if len(step.plan.route) == 1:
             reply = Reply(
@@ -811,7 +819,7 @@ class HopSession:
         self._owed = [(need, source) for need, source in self._owed if need.upto > self.have]
         if self._owed and self._want is None:
             need = self._owed[0][0]
-            # Discard unconfirmed drafts, because replayed rows must not build on them.
+            # Discard unconfirmed draft tokens from the KV cache, because the recomputed tokens must not attend to them.
             self._held.lost(self._held.sure)
             effects += self._want_rows((need.attempt, need.seq), self.upstream, self._origin, need.upto, now)
         return effects

@@ -101,7 +101,9 @@ class CachedPrefix(Struct, frozen=True):
     have: int
     # If set, this names a node that computed some of the cached tokens with different floating-point arithmetic.
     foreign: NodeId | None = None
-    parted_at: int = 0  # An earlier prompt matched up to this position, but left no checkpoint there.
+    # An earlier prompt matched up to this token position, but no checkpoint of its state was saved there to resume
+    # from.
+    parted_at: int = 0
     crowded: int = 0  # A running session had this many matching positions, but there was no memory to copy them.
     lost: str = ""  # This is the reason for a cache miss, as in `Reuse`.
 
@@ -121,7 +123,7 @@ class _SessionHops:
         self.hear(now)
         self.transcript = Transcript()
         self.hops: dict[LayerRange, HopSession] = {}
-        # This holds each range's cached prefix length until its first step arrives.
+        # This maps each layer range to the length of its cached prefix, until the range's first step arrives.
         self.begun: dict[LayerRange, int] = {}
 
     def hear(self, now: float) -> None:
@@ -178,8 +180,8 @@ class HopTable:
         self.computing = 0
         # This callback returns how many positions a failover could restore from the replicated KV cache.
         self.copied: Callable[[SessionId, LayerRange], int] = lambda _session, _layers: 0
-        # This callback requests memory for a session of the given length that does not fit even alone. It returns True
-        # if memory will be freed.
+        # This callback requests more KV cache memory for a session of the given length, when the session would not fit
+        # even in an empty cache. It returns True if memory will be freed.
         self.reclaim: Callable[[int], bool] = lambda _tokens: False
         self.has_other_kv_type: Callable[[NodeId], bool] = lambda _node: False
         self.ended: Signal[[HopSession]] = Signal()
@@ -246,7 +248,8 @@ class HopTable:
                 hop = state.hops.get(message.origin) if state and message.origin else None
                 effects = hop.need(message, source) if hop else []
             case Void() if state is not None and source == state.entry:
-                # Abort only if no run is queued for memory, since the engine cannot cancel those.
+                # Cancel a running forward pass only if no pass is waiting in the memory queue, because the engine
+                # cannot cancel a pass that waits there.
                 for hop in state.hops.values():
                     effects += hop.void(message, now, abort=not self._queue)
             case Transcribe() if state is not None and source == state.entry:
@@ -261,7 +264,7 @@ class HopTable:
         return self._in_order(effects, now) if self._queue else effects
 
     def settle(self, job: Begin | Compute | ReadLog | TakeOver, outcome: Outcome, now: float) -> list[Effect]:
-        """Handle the outcome of a `Begin`, `Compute` or `ReadLog`."""
+        """Pass the outcome of an engine call to the stage that made it, and return the resulting effects."""
         # Drafting errors are ignored, since the next step detects a failed engine.
         if isinstance(job, Compute) and job.run.is_draft_only:
             hop = self.hop(job.session, job.layers)
@@ -436,7 +439,8 @@ class HopTable:
             state.queues = step.plan.queues
             self._retire_overlapped(state, step)
             _stop_unused_spares(state, step)
-        # An older release computed these rows, so their numerics may differ.
+        # Older releases drop ``answers`` from a step, so one of them computed these hidden states. Mark the KV state as
+        # possibly not bit-exact.
         if state.transcript.answers and not step.plan.answers:
             state.transcript.foreign = state.transcript.foreign or source
         held = self._held_for(step.plan.route[0])
@@ -572,7 +576,10 @@ class HopTable:
         return []
 
     def _in_order(self, effects: list[Effect], now: float) -> list[Effect]:
-        """Hold back a session's first run while a session of higher priority waits for memory."""
+        """Return ``effects`` without any session's first forward pass that would overtake one waiting for memory.
+
+        A pass is held back only if the waiting session has a higher priority.
+        """
         allowed: list[Effect] = []
         for effect in effects:
             if isinstance(effect, Compute) and effect is not self._queue.trying:
@@ -636,7 +643,8 @@ class HopTable:
         return effects
 
     def _answer(self, ask: Ask, state: _SessionHops | None, source: NodeId) -> Iterator[Effect]:
-        if state is None or not state.hops:  # One UNSEEN reply covers all of this node's layer ranges.
+        # No step of this session has arrived, so a single UNSEEN reply serves for all of this node's layer ranges.
+        if state is None or not state.hops:
             layers = self.held.layers if self.held else LayerRange(0, 1)
             yield Send(source, Progress(ask.session, ask.attempt, ask.seq, layers, Phase.UNSEEN, 0))
             return
@@ -646,8 +654,8 @@ class HopTable:
         for hop in state.hops.values():
             progress = structs.replace(hop.progress(ask.attempt, ask.seq), tick=self.engine_tick, backlog=backlog)
             if hop.layers in waiting:
-                # Waiting for memory is not a stall even if the engine is idle, since the sessions ahead have their own
-                # timeouts.
+                # Keep ``tick`` changing while the step waits for memory, so that the entry node does not see a stall.
+                # The wait is bounded, because the sessions ahead in the queue have their own timeouts.
                 progress = structs.replace(progress, phase=Phase.QUEUED, tick=self.engine_tick + self._queue.turns)
             yield Send(source, progress)
 

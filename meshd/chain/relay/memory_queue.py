@@ -26,7 +26,10 @@ class _Waiter(NamedTuple):
 
 
 class MemoryQueue:
-    """The priority queue of runs that the engine refused for lack of memory, or that must not overtake such a run."""
+    """The priority queue of forward passes (runs) that are waiting for memory.
+
+    It holds the passes that the engine refused for lack of memory, and lower-priority ones that must not overtake them.
+    """
 
     def __init__(self) -> None:
         self._waiting: dict[int, _Waiter] = {}  # The key is the id (ticket) of the engine call.

@@ -54,7 +54,7 @@ class StateSource(Protocol):
         ...
 
     def copied(self, session: SessionId, layers: LayerRange) -> int:
-        """Return how many positions of a session's ``layers`` `take_over` may restore from the replicated KV cache."""
+        """Return how many tokens of a session's replicated KV cache for ``layers`` could be restored in a failover."""
         ...
 
     async def take_over(self, engine: Engine, ask: Restore) -> CachedPrefix:
@@ -71,10 +71,10 @@ class StateSource(Protocol):
         ...
 
     async def route_to(self, spec: ModelSpec, wanted: Transcript, preferred: Route) -> RoomState:
-        """Return the route with the longest cached prefix of ``wanted``; it is empty if some layer has none.
+        """Return the route that has cached the longest prefix of ``wanted``, or an empty route if some layer has none.
 
-        A resumed response may use spares for layers whose state no replica has. The ``preferred`` hops win ties against
-        standbys.
+        A resumed response may run layers from disk if no in-memory replica has their KV state. In a tie, the
+        ``preferred`` stages are chosen over nodes that hold a replica of their KV state.
         """
         ...
 
@@ -107,7 +107,8 @@ class Relay:
         self._forgotten = forgotten
         self.hops = HopTable(self_id, max_sessions=max_sessions, max_computing=max_computing)
         self.hops.reclaim = lambda tokens: bool(served.spares) and reclaim(tokens)
-        # These functions cancel pending engine calls, and are keyed by ticket or cancel scope.
+        # For each session, this maps the id or cancel scope of each pending engine call to a function that cancels the
+        # call.
         self._stops: dict[SessionId, dict[object, Callable[[], None]]] = {}
         self._effects: deque[HopEffect | _Stepped] = deque()
         self._carrying = False
@@ -179,7 +180,7 @@ class Relay:
         self._carry(self.hops.reconnected(session, node))
 
     def _carry(self, effects: Iterable[HopEffect | _Stepped]) -> None:
-        """Execute effects in order. Effects of a synchronous engine result join the end of the queue."""
+        """Execute effects in order. If executing one produces further effects, they are added to the end of the queue."""
         self._effects += effects
         if self._carrying:
             return
@@ -204,7 +205,7 @@ class Relay:
             case _Stepped():
                 self.steps.emit(effect.run, effect.result)
             case Begin() | ReadLog() | TakeOver():
-                # Register now: the session may end before the task starts.
+                # Register the cancel scope before starting the task, because the session may end before the task runs.
                 scope = trio.CancelScope()
                 self._stops.setdefault(effect.session, {})[scope] = scope.cancel
                 self._nursery.start_soon(self._work, effect, scope)

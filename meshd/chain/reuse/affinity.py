@@ -40,7 +40,7 @@ def is_busy(directory: Directory, route: Route, running: Mapping[NodeId, int]) -
     """Return whether a node on ``route`` is unhealthy, or busier than another replica of its layers."""
 
     def load(member: Member) -> int:
-        # Subtract one, because the last reported step may have finished long ago.
+        # The reported queue depth may include a step that has long since finished, so subtract one.
         return max(member.health.queue_depth - 1, running.get(member.node_id, 0))
 
     return any(

@@ -35,11 +35,11 @@ from meshd.links.codec import Position, pack, unpack_untrusted
 from meshd.system.deletion import delete_own, entries, is_real_file
 from meshd.vocabulary import LayerRange
 
-FOLDER: Final = "kv-cache"  # This is the on-disk KV cache's folder, relative to the node's state folder.
+FOLDER: Final = "kv-cache"  # The on-disk KV cache is stored in this subfolder of the node's state folder.
 _SUFFIX: Final = ".span"
 # This matches the names of cache files. Unfinished files have no suffix.
 _NAME: Final = re.compile(r"[0-9a-f]{24}(\.span)?")
-# This is the length prefix of each chunk of KV state in a file.
+# In a cache file, each chunk of KV state is preceded by its length in this format.
 _LENGTH: Final = struct.Struct("<I")
 # A file ends with the length and the SHA-256 hash of its metadata.
 _FOOTER: Final = struct.Struct("<I32s")
@@ -78,9 +78,10 @@ class SpanFile:
     sha256: bytes
 
     def pieces(self) -> Iterator[bytes]:
-        """Yield the pieces of KV state in the file.
+        """Yield the chunks of KV state in the file.
 
-        Pieces do not identify their conversation, so this first checks that the file still matches ``span``.
+        The chunks do not record which conversation they belong to, so this first checks that the file's metadata has
+        not changed.
         """
         with self.path.open("rb") as file:
             if _end_of(file)[1] != self.sha256:
@@ -125,7 +126,7 @@ def erase(folder: Path) -> None:
 
 
 def erase_models(folder: Path, digests: Collection[str]) -> None:
-    """Delete these models' conversations, and all damaged files since their model is unknown.
+    """Delete the cache files of the models with these digests, and all damaged files, whose model is unknown.
 
     Unfinished files are kept, because a running node may be writing them. Raises OSError.
     """
@@ -147,7 +148,7 @@ def _intact(paths: Iterable[Path]) -> list[SpanFile]:
             found.append(file := open_untrusted(path))
         except (OSError, BadFrame):
             remove([path])
-        else:  # Spans of the same conversation share one copy of the token ids in memory.
+        else:  # Cache files of the same conversation share one bytes object for their token ids, to save memory.
             file.span.transcript.ids = known.setdefault(file.span.transcript.ids, file.span.transcript.ids)
     return found
 
@@ -177,7 +178,7 @@ def _exactly(file: BinaryIO, size: int) -> bytes:
 
 
 class SpanWriter(contextlib.AbstractContextManager["SpanWriter"]):
-    """Writes one file, which is removed again unless `finish` is called."""
+    """A context manager that writes one KV cache file. The file is deleted on exit unless `finish` was called."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(mode=0o700, exist_ok=True)
@@ -242,7 +243,10 @@ def chain_for(files: Sequence[SpanFile], wanted: Transcript, have: int = 0) -> l
 
 
 def chain_to_window(files: Sequence[SpanFile], wanted: Transcript, have: int = 0) -> list[tuple[SpanFile, int]]:
-    """Return `chain_for` without trailing files that lack sliding-window state, since a session cannot resume there."""
+    """Return the cache files that restore the longest prefix of ``wanted`` from which a session can resume.
+
+    This is the result of `chain_for` without any trailing files that omit the sliding-window layers.
+    """
     chain = chain_for(files, wanted, have)
     while chain and chain[-1][0].span.windowless:
         chain.pop()
@@ -272,9 +276,9 @@ def chain_to_snapshot(files: Sequence[SpanFile], wanted: Transcript, have: int =
 
 
 def least_used(files: Sequence[SpanFile], most_bytes: int) -> list[SpanFile]:
-    """Return the least recently used files to evict so that the rest fit in ``most_bytes``.
+    """Return the least recently used cache files to evict so that the rest fit in ``most_bytes``.
 
-    A conversation is evicted from its end, because a span is useless without its predecessors.
+    A conversation's later files are evicted first, because a file is useless without those for the preceding tokens.
     """
     over, going = sum(file.size_bytes for file in files) - most_bytes, []
     for file in sorted(files, key=lambda file: (file.used, -file.span.start)):

@@ -39,7 +39,8 @@ from meshd.inference.marks import marks_up_to
 from meshd.models.sizes.kv_budget import in_kv_type
 from meshd.vocabulary import MB, LayerRange, SessionId
 
-AUTO_BYTES: Final = 4000 * MB  # This is the default cache size, used when only system prompts are kept.
+# If no size is configured, the on-disk KV cache is limited to this size and stores only system prompts.
+AUTO_BYTES: Final = 4000 * MB
 _AUTO_DISK_DIVISOR: Final = 10  # The default size is also capped at a tenth of the disk.
 # One cache file holds at most about this many bytes. Files are kept small because loading one holds its contents in
 # memory alongside the session.
@@ -51,14 +52,14 @@ MIN_SPEEDUP: Final = 2.0  # The cache is used only if loading is this many times
 MAX_UNUSED_S: Final = 30 * 86400.0
 DAILY_WRITES: Final = 2  # Writes per day are limited to this multiple of the cache size.
 SUGGEST_CACHE_S: Final = 30.0  # A prefill that takes this long triggers a suggestion to enable the cache.
-# An extra snapshot of recurrent state is saved this many tokens before the end, where the last user message is assumed
-# to start at the earliest.
+# An extra snapshot of recurrent state is saved this many tokens before a conversation's end. That position is assumed
+# to precede the last user message, so a request with a different message can still use the snapshot.
 _USER_MESSAGE_TOKENS: Final = 256
 _DAY_S: Final = 86400.0
 _CLEANUP_INTERVAL_S: Final = 2.0
 # Loading from disk is abandoned after this long without progress.
 _STALL_TIMEOUT_S: Final = 5.0
-# This is the numerics fingerprint (``arith``) that identifies the synthetic test model.
+# The synthetic test model reports this value in place of a hash of its floating-point arithmetic (``arith``).
 _TEST_MODEL_ARITH: Final = "hash"
 _MAX_QUEUED_SAVES: Final = 32
 
@@ -131,7 +132,7 @@ class DiskCache:
         """Maintain the cache and write finished conversations to the disk, until cancelled."""
         if not self._most_bytes and not self._folder.is_dir():
             return
-        with contextlib.suppress(OSError):  # The first write reports any disk error.
+        with contextlib.suppress(OSError):  # A disk error is ignored here, because the first write will report it.
             self._files = await trio.to_thread.run_sync(disk.scan, self._folder, limiter=self._disk)
             if self._only_instructions:
                 self._most_bytes = await trio.to_thread.run_sync(_auto_bytes, self._folder, limiter=self._disk)
@@ -235,8 +236,8 @@ class DiskCache:
             async with self._loading:
                 try:
                     for file, end in chain:
-                        # Keep only ``have`` positions, since the rest of the previous file belongs to another
-                        # conversation.
+                        # Keep only the first ``have`` tokens that were loaded so far. Beyond them, the previous file
+                        # may hold a different conversation with the same prefix.
                         await engine.begin_copy(
                             BeginCopy(session, file.span.layers, file.span.start, session, have, passing=True)
                         )
@@ -315,7 +316,7 @@ class DiskCache:
     async def _save_if_new(self, unsaved: Unsaved) -> bool:
         """Save the part of a conversation that is not on disk yet. Return False if a request interrupted it."""
         engine = unsaved.engine
-        # A deleted model may still be loaded.
+        # A model can still be loaded after it was deleted from the store. Do not save its conversations.
         if self._is_of_deleted_model(engine.info.spec.digest, self._arithmetic(engine)):
             return True
         stale = [file for file in self._files if file.span.digest == engine.info.spec.digest]
@@ -346,7 +347,7 @@ class DiskCache:
         return f"{self._arithmetic(engine)} {engine.info.spec.digest}"
 
     def _lacking_marks(self, unsaved: Unsaved) -> list[int]:
-        """Return the conversation's cache breakpoints that cannot yet be restored from disk."""
+        """Return the token positions of the prompt cache breakpoints whose state cannot yet be restored from disk."""
         files = self._files_of(unsaved.engine, unsaved.layers)
         transcript = unsaved.transcript
         chain = disk.chain_for(files, transcript)
@@ -369,7 +370,7 @@ class DiskCache:
                     await self._remove([file])
 
     async def _save(self, unsaved: Unsaved, saved: int, end: int, now: float) -> None:
-        """Write a conversation's KV state to disk, span by span, until a request needs the node.
+        """Write a conversation's KV state to disk one file at a time, stopping early if a request arrives.
 
         The first ``saved`` positions can already be loaded from disk.
         """
@@ -378,7 +379,8 @@ class DiskCache:
         earlier = disk.chain_for(self._files_of(engine, layers), unsaved.transcript)
         if now >= self._day_began + _DAY_S:
             self._day_began, self._written_bytes = now, 0
-        # Limit the write, so that the conversation's end does not evict its beginning.
+        # Write only as much as fits in the cache. Otherwise saving the end of a long conversation would evict the files
+        # for its beginning.
         free_bytes = self._most_bytes - sum(file.size_bytes for file, _ in earlier) - _snapshots_bytes(unsaved)
         if free_bytes <= 0 and not earlier:
             raise OSError(f"the recurrent layers of {engine.info.spec.name} alone need more than its size")
@@ -387,7 +389,8 @@ class DiskCache:
             start = first
             while start < last and free_bytes > too_few_bytes and unsaved.idle() and self._pays.get(kind, True):
                 file = await self._write(unsaved, start, last, min(SPAN_BYTES, free_bytes), now)
-                # Remember that this did not fit, or every turn would write the file only to evict it.
+                # Remember that this much free space was too small for a file. Otherwise every chat turn would write the
+                # file again, only for it to be evicted.
                 if start and file.size_bytes > free_bytes:
                     self._too_few_bytes[kind] = free_bytes
                 start = file.span.end
@@ -510,7 +513,10 @@ def _auto_bytes(folder: Path) -> int:
 
 
 def _session_of(engine: Engine) -> SessionId:
-    """Return the session id shared by all of a model's cache files, so that their pieces can be combined."""
+    """Return the engine session id that is used to save and load all of a model's cache files.
+
+    Using one id lets the engine combine chunks of KV state from different files.
+    """
     return SessionId(hashlib.sha256(f"disk {engine.info.spec.digest}".encode()).hexdigest()[:32])
 
 

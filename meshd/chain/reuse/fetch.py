@@ -25,7 +25,9 @@ from meshd.inference.engine import EngineInfo
 from meshd.models.sizes.kv_budget import token_bytes
 from meshd.vocabulary import MB, LayerRange, NodeId
 
-GRACE_FRACTION: Final = 0.25  # A lookup may waste at most this fraction of the time that recomputing would take.
+# Fetching KV state from peers may fall behind local recomputation by this fraction of the recomputation time before it
+# is abandoned.
+GRACE_FRACTION: Final = 0.25
 # This caps how far a KV cache fetch may fall behind recomputation, and how long a lookup waits for peers. Twice this
 # value must stay below the entry node's lookup timeout.
 STALL_S: Final = 5.0
@@ -44,9 +46,10 @@ class FetchFailure(NamedTuple):
 
 
 def _can_fetch_in_parallel(parts: Parts, here: NodeId) -> bool:
-    """Return whether all parts can be fetched in parallel.
+    """Return whether the KV state of all layer ranges in ``parts`` can be fetched in parallel.
 
-    A peer serves one part at a time, and the local node any number whose layers do not overlap.
+    A peer sends only one range at a time. The local node, ``here``, can supply several at once if their layers do not
+    overlap.
     """
     pairs = combinations((place for _, place in parts), 2)
     at_one_node = [(one, other) for one, other in pairs if one.node == other.node]
@@ -96,7 +99,10 @@ class SpanFetch:
         return min(self.end, *self.have.values())
 
     async def run(self, bring: FetchPart) -> set[NodeId]:
-        """Fetch each part with ``bring`` and restore the session. Return the peers that were too slow. Raises MeshdError."""
+        """Fetch the KV state of each layer range by calling ``bring``, and load it into the session.
+
+        Returns the peers that were too slow. Raises MeshdError.
+        """
         if any(place.node != self._here for _, place in self._parts):
             self._due = self._race.deadline = trio.current_time() + self._grace_s
         with self._race:
@@ -155,9 +161,10 @@ class SpanFetch:
         return have < self.end or bool(self._info.snapshot_bytes)
 
     async def _restore_span(self) -> None:
-        """Restore the positions that all parts have received.
+        """Move into the session the KV state of the tokens that have arrived for every layer range.
 
-        The deadline is suspended meanwhile, because the KV pool may have to grow, as it would for a prefill.
+        This time does not count against the fetch's deadline. It may be spent growing the KV pool, which recomputing
+        would have to do too.
         """
         began = trio.current_time()
         position = self.reached

@@ -43,7 +43,7 @@ class PrefillLeader(Protocol):
         ...
 
     def release(self) -> None:
-        """Let the leader continue its prefill past the shared prefix."""
+        """Allow the request that computed the shared prefix to continue with the rest of its own prompt."""
         ...
 
 
@@ -57,7 +57,8 @@ class LongPrefill:
     def __init__(self, request: GenerationRequest) -> None:
         self.request = request
         self.blocks = _block_hashes(request)
-        self.forks: list[int] = []  # Prefill pauses at these positions, one for each follower.
+        # For each request that waits to reuse a prefix, this lists the token position at which the prefill pauses.
+        self.forks: list[int] = []
         self.on_forks: Callable[[], None] = lambda: None
         self.leader: PrefillLeader | None = None
         # This many of the prompt's tokens have been prefilled by another request with the same prefix.
@@ -113,7 +114,10 @@ class LongPrefill:
 
 
 def _fork_of(shared: int) -> int:
-    """Return the end of the block in which two prompts diverge. Some engines can reuse part of that block too."""
+    """Return the end of the cache block in which two prompts diverge, given their ``shared`` whole-block prefix.
+
+    Some engines can also reuse the matching tokens at the start of that block.
+    """
     return shared + BLOCK_TOKENS
 
 

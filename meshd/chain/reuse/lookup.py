@@ -111,7 +111,8 @@ class StateLookup:
             return _with_breakpoint(kept, same)
         own = self._own_parts(engine, layers, wanted)
         is_takeover = self._hops.hop(opening.session, layers) is not None
-        # Reading replicated state takes a session's worth of memory, so try peers first, except during a failover.
+        # Exporting from a locally replicated KV cache needs the memory of an extra session. Use such a cache only after
+        # asking the peers, unless this is a failover.
         found = [place for place in own if is_takeover or not place.copied]
         tried = cover(found, layers)
         kept = await self._fetch(engine, opening, wanted, tried, kept=kept, alive=alive)
@@ -179,7 +180,8 @@ class StateLookup:
             else:
                 if ask.running and not kept.have:
                     kept = CachedPrefix(0, crowded=max(end, kept.crowded))
-        ended = ran.difference(self._hops)  # These hops finished meanwhile, so their state is now in the prefix cache.
+        # These stages finished during the lookup, so their KV state has moved into the prefix cache.
+        ended = ran.difference(self._hops)
         if ended and not kept.have:
             again = await _from_cache(engine, opening)
             return again if again.have else kept
@@ -190,7 +192,11 @@ class StateLookup:
         return kept
 
     def _with_cuts(self, engine: Engine, opening: Opening) -> Opening:
-        """Return ``opening`` with a flag that says whether every possible stage can resume in the middle of a block."""
+        """Return ``opening`` with ``cuts_anywhere`` set if a cached prefix may end in the middle of a cache block.
+
+        That is allowed only if every node that holds the model's layers gives bit-identical results when it resumes
+        there.
+        """
         info = engine.info
         stages = self._roster.directory.holders(info.spec.digest)
         is_exact = info.row_exact and all(member.advert.offer.arith == info.arith for member in stages)
@@ -220,7 +226,8 @@ class StateLookup:
 
     async def _restore(self, engine: Engine, ask: Restore, kept: CachedPrefix, foreign: NodeId | None) -> CachedPrefix:
         hop = self._hops.hop(ask.session, ask.layers)
-        if hop is not None and not hop.takes_over:  # The entry node stopped waiting and has already sent steps.
+        # It is too late to restore the state, because the entry node has stopped waiting and started the prefill.
+        if hop is not None and not hop.takes_over:
             return kept
         if ask.move:
             self._hops.retire(ask.source, ask.layers)
@@ -400,7 +407,9 @@ class StateLookup:
         opening = self._with_cuts(engine, ask.transcript.opening(ask.session, ask.layers, 0))
         kept = await self._open_here(engine, opening, ask.transcript, adopt=False)
         kept = await self._load(engine, opening, ask.transcript, kept, lambda: None)
-        if kept.foreign is None:  # The receiver assumes that the state has this node's numerics.
+        # Send only state that was computed with this node's floating-point arithmetic, because the receiver assumes
+        # that it was.
+        if kept.foreign is None:
             await self._send_state(engine, ask, min(kept.have, ask.end), send, most_bytes)
 
     async def _send_state(self, engine: Engine, ask: FetchState, end: int, send: _Send, most_bytes: int) -> None:
@@ -436,7 +445,10 @@ def _most_positions(holdings: Iterable[CopyRecord], engine: Engine, wanted: Tran
 
 
 def _with_breakpoint(kept: CachedPrefix, same: int) -> CachedPrefix:
-    """Suggest a cache breakpoint at ``same``, the end of a shared prefix, if much of that prefix must be recomputed."""
+    """Return the lookup result ``kept``, with a suggested cache breakpoint if a known prefix was largely a cache miss.
+
+    The breakpoint is at ``same``, the number of leading tokens that the prompt shares with an earlier one.
+    """
     return structs.replace(kept, parted_at=same) if same - kept.have >= thresholds.MARK_TOKENS else kept
 
 

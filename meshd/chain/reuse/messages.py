@@ -46,9 +46,10 @@ class Located(Packed, frozen=True):
 
 
 class FetchState(Packed, frozen=True):
-    """Asks a node for the KV state of positions ``[start, end)`` in ``part``, a subrange of its cached ``layers``.
+    """Asks a node to send its cached KV state for the token positions ``[start, end)``.
 
-    ``session`` is a new id, which the pieces carry.
+    ``layers`` is the layer range that the node has cached, and ``part`` is the subrange to send. ``session`` is a new
+    id with which the node labels the chunks that it sends.
     """
 
     KIND = "copy.fetch"

@@ -12,9 +12,9 @@ from meshd.chain.recovery import Swap
 from meshd.chain.transcript import BLOCK_TOKENS
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
-# This is the shortest timeout of a prefix cache lookup. Replies after the timeout count as cache misses.
+# A prefix cache lookup has a timeout of at least this long. Replies after the timeout count as cache misses.
 MIN_LOOKUP_TIMEOUT_S: Final = 0.25
-# This is the longest timeout of a prefix cache lookup. It exceeds the duration of any prefill chunk.
+# The timeout of a prefix cache lookup is capped at this value, which exceeds the duration of any prefill chunk.
 MAX_LOOKUP_TIMEOUT_S: Final = 15.0
 # Within those limits, the timeout is this fraction of the expected prefill time, which gives a busy engine time to
 # reply.
@@ -47,7 +47,10 @@ class PrefixLookup:
         self.until = now + self.wait_s
 
     def leave_out(self, node: NodeId) -> bool:
-        """Stop waiting for ``node``, and return whether all others have replied. Its hop catches up as after a failover."""
+        """Stop waiting for the reply of ``node``, and return whether all other nodes have replied.
+
+        The skipped stage will later request any inputs that it lacks, as it does after a failover.
+        """
         self._kept = {place: kept for place, kept in self._kept.items() if place[0] != node}
         return None not in self._kept.values()
 
@@ -69,11 +72,12 @@ class PrefixLookup:
         return min(kept or 0 for kept in self._kept.values())
 
     def start(self, most_ahead: int) -> int:
-        """Return the position at which prefill continues.
+        """Return the token position at which prefill should start.
 
-        An interrupted prefill leaves each hop ahead of the next, by up to ``most_ahead`` in total. It resumes at the
-        first hop's position and the others catch up from the boundary logs, because sliding-window and recurrent state
-        cannot be rewound that far.
+        This is normally the prefix length that all stages have cached. After an interrupted prefill, however, each
+        stage is ahead of the next, by up to ``most_ahead`` tokens in total, and sliding-window and recurrent state
+        cannot be rewound that far. Prefill then resumes at the first stage's position, and each later stage catches up
+        from the previous stage's saved outputs.
         """
         kept = [tokens or 0 for tokens in self._kept.values()]
         was_cut_short = kept == sorted(kept, reverse=True) and kept[-1] > 0 and kept[0] - kept[-1] <= most_ahead

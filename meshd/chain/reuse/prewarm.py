@@ -59,7 +59,8 @@ class Prewarmer:
                 request = None if self._busy() else await next_turn()
                 if request is not None and has_time(self._roster.directory, request):
                     await self._read(replace(request, rank=LOWEST_PRIORITY_RANK))
-            except MeshdError as error:  # The next turn repeats the prefill and reports any error.
+            except MeshdError as error:
+                # A failure is harmless here, because the chat's next request repeats the prefill and reports any error.
                 log.debug("the next turn is not prepared: %s", error.message)
             except Exception:  # A bug here must not terminate running requests.
                 log.exception("preparing the next turn")

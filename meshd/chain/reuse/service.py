@@ -71,7 +71,10 @@ class ReuseService:
             roster.changed.subscribe(lambda directory: self._lookup.prompts.expire(trio.current_time(), directory))
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """Serve a ``copy.*`` stream. Lookups use that prefix too, for compatibility with older releases."""
+        """Handle a peer's cache lookup, KV fetch or KV replication stream.
+
+        All three use message kinds that start with ``copy.``, for compatibility with older releases.
+        """
         if message.kind == Locate.KIND:
             async with self._copies.serving(peer, stream):
                 await stream.send(self._located(Locate.read_untrusted(message)).message())
@@ -159,7 +162,8 @@ class ReuseService:
         route, have = route_over(self._roster.directory, spec.digest, found, spec.whole)
         if not have or (not wanted.answered and any(hop.from_disk for hop in route)):
             return RoomState((), 0, loads)
-        # Merging a node's hops temporarily needs extra memory, so they stay separate on full nodes.
+        # Merge consecutive stages that run on the same node. Merging briefly needs extra KV memory, so it is skipped on
+        # nodes that have none free.
         full = KvSpace(directory, spec, loads, wanted.end + RESERVE_TOKENS).full_nodes()
         return RoomState(merged(route, {hop.node_id for hop in route} - full), have, loads)
 

@@ -5,7 +5,8 @@ from typing import Final
 # For a prompt of at least this many tokens, the entry node queries the prefix caches on its route. A shorter prompt has
 # no complete cache block.
 ASK_TOKENS: Final = 64
-# A shorter chat on a single-node route is also looked up if its prefill would take at least this long.
+# A chat prompt that is shorter than `ASK_TOKENS` is still looked up in the prefix cache if it runs on a single node and
+# its prefill would take at least this long.
 ASK_S: Final = 0.1
 
 # For a prompt of at least this many tokens, the entry node asks the whole room for cached KV state and free memory. A
@@ -24,7 +25,8 @@ FETCH_S: Final = 0.1
 # A hop waits for memory if that lets it reuse at least this many tokens from a running session.
 WAIT_TOKENS: Final = 256
 
-# A hop sets a cache breakpoint if it must recompute at least this many previously seen tokens.
+# A stage adds a cache breakpoint at the end of a previously seen prefix if it has to recompute at least this many
+# tokens of that prefix.
 MARK_TOKENS: Final = 256
 
 # A conversation's KV cache is saved to disk once it has this many tokens.

@@ -21,10 +21,10 @@ _MAX_UNFINISHED_PREFILLS: Final = 256
 
 
 class WarmRoute(NamedTuple):
-    """A route whose stages have KV state for a request's first ``cached`` tokens.
+    """A route whose stages have cached the KV state of a request's first ``cached`` tokens.
 
-    ``if_idle`` marks a prefix that many requests may share. The route is then skipped if busy, since another can fetch
-    the state. ``loads`` holds each node's KV memory usage.
+    If ``if_idle`` is True, the route is used only when it is not busy. This is set for a prefix that many requests may
+    share, whose state another route can fetch. ``loads`` holds each node's KV memory usage.
     """
 
     hops: Route
@@ -33,6 +33,7 @@ class WarmRoute(NamedTuple):
     loads: Mapping[NodeId, KvLoad] = MappingProxyType({})
 
 
+# This value means that no route has cached any part of the prompt.
 COLD: Final = WarmRoute((), 0)
 
 
@@ -98,5 +99,5 @@ class WarmRoutes:
 
 
 def _retry_key(spec: ModelSpec, request: GenerationRequest) -> int:
-    """Return a hash of the prompt. A collision only picks a route that has nothing cached."""
+    """Return a hash by which a retry of this request is recognised. A collision causes only a cache miss."""
     return hash((spec.digest, request.tenant, request.prompt))

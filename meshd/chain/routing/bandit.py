@@ -46,7 +46,10 @@ from meshd.vocabulary import Hop, LayerRange, NodeId, NodeStatus, Route
 
 
 def label(directory: Directory, digest: str, hops: Route) -> str:
-    """Return the display signature, ``smollm2-135m|n1[0:15]->n2[15:30]``. Names may change or repeat."""
+    """Return a route's display name, such as ``smollm2-135m|n1[0:15]->n2[15:30]``.
+
+    The result is not a reliable key, because node names can change and need not be unique.
+    """
     models = (
         m.advert.offer.model for hop in hops if (m := directory.get(hop.node_id)) is not None and m.advert.offer.model
     )
@@ -201,7 +204,8 @@ _IDLE_ALPHA: Final = 16.0
 # A route that divides the layers among several replicas is tried until its decayed sample count reaches this value. One
 # sample is not enough, since the draft model starts cold and texts vary.
 _SPLIT_TRIALS: Final = 4.5
-# Each unhealthy hop scales a route's prior speed by this factor, so the route is listed but rarely best.
+# A route's estimated speed is multiplied by this factor for each unhealthy node on it. Such a route stays in the
+# routing table, but rarely ranks first.
 _UNHEALTHY_HOP_FACTOR: Final = 0.1
 
 
@@ -337,7 +341,7 @@ class BanditPlanner:
         self._penalties.lift(node)
 
     def begin(self, route: PlannedRoute, now: float) -> None:
-        """Count a request as outstanding."""
+        """Record that a request has started on ``route``, which adds to the load of the route's nodes."""
         self._last_now = now
         self._routing_of(route.digest).begun[route.hops] += 1
         for hop in route.hops:
@@ -497,7 +501,7 @@ class BanditPlanner:
             return None
         clean = {holder.node_id for holder in holders if not holder.doubtful}
         free = clean if is_quiet else clean - self._busy_nodes(directory, model.split, work)
-        # Splitting across sites would cost more in latency than it gains.
+        # Use only nodes at one site, because the latency between sites would outweigh the gain from pipelining.
         site = directory.site_of(lanes[0].hops[0].node_id)
         idle = [directory.members[node] for node in sorted(free) if directory.site_of(node) == site]
         team = list(filter(can_split, idle))
@@ -585,7 +589,8 @@ class BanditPlanner:
     ) -> tuple[list[Candidate], list[float]]:
         """Return the routing table's candidates, and each one's probability of getting the next request.
 
-        The most recent split and routes with unhealthy hops come last, with probability 0.
+        Two kinds of route are listed last, with probability 0: the latest one that divided the layers among replicas,
+        and those with unhealthy nodes.
         """
         holders = self._holders(directory, digest, num_layers, now)
         if missing((h.layers for h in holders), LayerRange(0, num_layers)):

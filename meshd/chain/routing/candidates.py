@@ -19,11 +19,12 @@ from typing import Final
 from meshd.directory import Member
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
+# The search lists all possible routes if there are at most this many, and otherwise returns a sample.
 MAX_ENUMERATED_ROUTES: Final = 64
 MIN_SAMPLED_ROUTES: Final = 16
-# This is the routing cost of using an overloaded node.
+# An overloaded node adds this much to the cost of a route.
 SLOW_PENALTY: Final = 1.0
-# This is the routing cost of using a node that may have failed. It outweighs any number of overloaded nodes on a route.
+# A node that may have failed adds this much to the cost of a route, which outweighs any number of overloaded nodes.
 UNREACHABLE_PENALTY: Final = 1000.0
 _SEARCH_EDGE_BUDGET: Final = 50_000  # One search visits about this many edges, which takes about 20 ms.
 
@@ -123,7 +124,7 @@ class _Graph:
         return self._ways[self.layers.start]
 
     def all(self) -> list[Route]:
-        """Return every route. Call this only if there are few."""
+        """Return every complete route. The number of routes can be very large, so check `count` first."""
         found: list[Route] = []
         partial: list[tuple[int, Route]] = [(self.layers.start, ())]
         while partial:

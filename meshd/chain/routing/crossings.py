@@ -15,7 +15,8 @@ from meshd.directory import Directory
 from meshd.vocabulary import LayerRange, NodeId, Route
 
 _MAX_SEARCHED_SITES: Final = 4  # Single-site routes are searched in this many of the nearest sites.
-# Cross-site latency counts as lower only below this fraction of another route's, since round-trip times vary.
+# One route's cross-site latency counts as lower than another's only if it is below this fraction of it. The margin
+# allows for variation in round-trip times.
 _LOWER_LATENCY_RATIO: Final = 0.8
 
 

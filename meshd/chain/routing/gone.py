@@ -60,7 +60,7 @@ def _is_silent_gateway(member: Member) -> bool:
 
 
 def describe_gone(gone: Sequence[GoneHolder], *, addresses: bool = True) -> str:
-    """Return a phrase that lists the dead or departed devices, without the remedy."""
+    """Return a phrase for an error message that lists the offline devices and the layers that they held."""
     more = [f"and {len(gone) - _MAX_NAMED_DEVICES} more"] if len(gone) > _MAX_NAMED_DEVICES else []
     return "; ".join([*(each.words(address=addresses) for each in gone[:_MAX_NAMED_DEVICES]), *more])
 

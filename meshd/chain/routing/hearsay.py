@@ -34,7 +34,11 @@ ROUTE_HASH_BYTES: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class RouteSample:
-    """One node's measurement of a route (a `route_hash`). ``weight`` is its decayed sample count as of ``age_s`` ago."""
+    """One node's measurement of a route's speed, in tokens per second.
+
+    ``route`` is the route's `route_hash`. ``weight`` is the exponentially decayed number of samples, which was last
+    updated ``age_s`` seconds ago.
+    """
 
     route: bytes
     tps: float

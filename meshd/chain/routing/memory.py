@@ -12,6 +12,7 @@ import trio
 from meshd.chain.routing.planner import Planner
 from meshd.system.state_folder import write_whole
 
+# Route statistics are saved in this file in the node's state folder.
 FILE: Final = "routes.json"
 SAVE_INTERVAL_S: Final = 60.0
 # A statistics file that is larger than this is ignored.

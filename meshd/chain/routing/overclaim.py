@@ -46,7 +46,11 @@ def as_delivered(member: Member) -> Advert:
 
 
 class Overclaims:
-    """Recent ratios of measured to advertised speed per node. ``run`` identifies an engine by epoch and generation."""
+    """Tracks each node's recent ratios of measured to advertised speed.
+
+    In the methods, ``run`` is a pair of numbers that changes when the node or its engine restarts. A change discards
+    the node's samples.
+    """
 
     def __init__(self) -> None:
         self._seen: dict[NodeId, tuple[Run, deque[float]]] = {}

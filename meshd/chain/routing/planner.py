@@ -79,7 +79,7 @@ class Planner(Protocol):
         ...
 
     def begin(self, route: PlannedRoute, now: float) -> None:
-        """Count a request as outstanding on ``route``, which steers the next choice."""
+        """Record that a request has started on ``route``, so that later route choices account for its load."""
         ...
 
     def finish(

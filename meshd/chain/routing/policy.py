@@ -49,7 +49,7 @@ class Candidate:
 
     @property
     def prior(self) -> float:
-        """The prior speed, adjusted for load."""
+        """The route's advertised speed in tokens per second, divided among its running requests and one new request."""
         return self.prior_tps / (1 + self.outstanding)
 
     @property

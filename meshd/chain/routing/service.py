@@ -68,9 +68,10 @@ class RouteShareService:
         stream.cancel()
 
     async def run(self, judged: Callable[[], Directory]) -> None:
-        """Fetch peers' route statistics until cancelled. ``judged`` returns the directory with verification results.
+        """Fetch route statistics from peers until cancelled.
 
-        The roster is published at least once a second, which serves as the timer.
+        ``judged`` returns the member directory, including which peers have failed verification. The loop needs no
+        timer, because it wakes whenever the member list is published, which is at least once a second.
         """
         if not self._enabled:
             return

@@ -19,6 +19,7 @@ from meshd.chain.routing.speedup import HOP_OVERHEAD_S, MAX_STAGES, token_s
 from meshd.directory import Directory, Member
 from meshd.vocabulary import Hop, LayerRange, ModelSpec, NodeId, Route, Stride, boundaries_of
 
+# Estimates of a request's cost assume a response of this many tokens, unless ``max_tokens`` is lower.
 TYPICAL_RESPONSE_TOKENS: Final = 128
 # A request's layers are divided among replicas only if the expected speedup is at least this factor, because advertised
 # speeds are rough.
@@ -29,7 +30,7 @@ MIN_SAVING_S: Final = 0.25
 _LONG_RESPONSE_TOKENS: Final = 1024
 # A prompt with at least this many uncached tokens may be prefilled on all idle nodes, even in a busy room.
 _LONG_PROMPT_TOKENS: Final = 1024
-# Moving the shard boundaries must give this speedup, because cached state is tied to them.
+# The shard boundaries are moved only for at least this speedup, because cached KV state is stored per layer range.
 _MIN_REPARTITION_SPEEDUP: Final = 1.03
 # This is the weight of a new sample in the moving average of a node's time per layer.
 _EWMA_WEIGHT: Final = 0.5
@@ -190,7 +191,8 @@ def best_split(
     the fastest node's numerics, so the tokens match what that node would generate alone.
     """
     team = [_Replica.of(member, (paces or {}).get(member.node_id, Pace())) for member in members]
-    plain = replace(work, guessing=DraftEstimate())  # Ignoring drafts makes the estimate cheaper.
+    # Rank the nodes without speculative decoding, because that estimate is cheaper to compute.
+    plain = replace(work, guessing=DraftEstimate())
     team.sort(key=lambda each: (sum(_alone(each, plain)), each.member.node_id))
     team = [
         each.beside(team[0]) for each in team if each.member.advert.offer.arith == team[0].member.advert.offer.arith
@@ -277,7 +279,8 @@ def _even_routes(team: Sequence[_Replica], work: RequestShape) -> list[Route]:
     The prefill route ignores the output head, because only the prompt's last token goes through it.
     """
     stages = list(team)
-    # The first stage is a poor place for the draft model (see `draft_peers.ranked_places`).
+    # If the first stage's node runs the draft model, move that node later in the pipeline. The first stage is busy
+    # right after a rejected draft, which is when new drafts are needed most.
     if len(team) > 1 and _drafter_of(team, work) == team[0].member.node_id:
         stages.insert(max(1, len(team) - 2), stages.pop(0))
     more_s = _stage_draft_times_s(stages, work)
@@ -358,7 +361,8 @@ def _times(team: Sequence[_Replica], hops: Route, work: RequestShape) -> tuple[f
     chunk_s = [each.pace.row_s * len(hop.layers) * work.prompt_len / chunks for each, hop in stages]
     step_s = [each.pace.token_s * len(hop.layers) for each, hop in stages]
     step_s[-1] += team[-1].pace.token_s * work.head_layers
-    if head_gain := work.guessing.head_gain:  # An MTP head also speeds up a single node.
+    # Unlike a draft model, an MTP head is also expected to speed up a single-node route.
+    if head_gain := work.guessing.head_gain:
         gain = head_gain(step_s, links_s, work.guessing.chance, _head_draft_s(team[-1], work))
         each_s = (sum(step_s) + links_s) / gain
     else:

@@ -31,7 +31,8 @@ MAX_MEMORY_BYTES: Final = 1280 << 20
 # An error has this value in ``param`` if decoding the image needs more memory than was allowed.
 NEEDS_MEMORY: Final = "memory"
 _PROCESS_BYTES: Final = 32 << 20  # Python and Pillow themselves use this much memory.
-# These are the peak bytes per pixel. WebP and AVIF decoding makes four copies.
+# Decoding an image in these formats takes this many bytes per pixel at its peak. The WebP and AVIF decoders hold four
+# copies of the pixels.
 _PIXEL_BYTES: Final = {"JPEG": 4, "MPO": 4, "WEBP": 18, "AVIF": 18}
 # This limits the size of a PNG's text metadata. It is generous because Photoshop stores megabytes of edit history
 # there.

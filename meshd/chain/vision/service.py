@@ -92,7 +92,8 @@ class VisionService:
         self._cache = PictureCache(keep_s)
         self._nursery: trio.Nursery | None = None
         self._children: dict[str, TextChild] = {}
-        self._queue = FairQueue(MAX_JOBS, "images", owner=_sha256(b""))  # Tenants are identified here by their hash.
+        # Requests carry only a hash of their tenant's name, and the room's owner has the empty name.
+        self._queue = FairQueue(MAX_JOBS, "images", owner=_sha256(b""))
 
     async def run(self) -> None:
         """Run image encoding jobs until cancelled."""

@@ -73,9 +73,9 @@ def deletion_applies(model: ListEntry, situation: Situation) -> bool:
 
 
 def still_pending(situation: Situation) -> set[str]:
-    """Return the model names whose deletion is still valid and not yet done.
+    """Return the names of the models whose deletion is still valid but has not been carried out yet.
 
-    Files that are being fetched are deleted when the fetch completes.
+    This includes models whose files are still being fetched, which are deleted when the fetch completes.
     """
 
     def is_open(model: ListEntry) -> bool:
@@ -102,7 +102,8 @@ def _ordered_deletions(situation: Situation) -> Iterator[ListEntry]:
 def due_deletions(situation: Situation) -> Iterator[Delete]:
     """Yield the room-wide deletions that this node should perform now. Each waits until its model has stopped.
 
-    After a key change, deletions wait for the first peer, which shows whether the node is still in the same room.
+    After the mesh key has changed, nothing is deleted until the node meets a peer and so learns whether it is still in
+    the same room.
     """
     if situation.read_at is None or situation.rekeyed:
         return
@@ -136,9 +137,10 @@ def deletion_by_copy(name: str, former: str | None, files: str) -> Delete | None
 def deletions_of_downloads(
     names: Iterable[str], pulled_as: Iterable[str], unfinished: Set[str]
 ) -> list[DeleteDownloads]:
-    """Return the deletions of the ``unfinished`` downloads of deleted models.
+    """Return the actions that remove the partial downloads of the deleted models in ``names``.
 
-    ``pulled_as`` lists the pulls that the deletion cancelled, by the names that the user typed.
+    ``unfinished`` names the models that have partial downloads. ``pulled_as`` lists the pulls that the deletion
+    cancelled, by the names that the user typed.
     """
     meant = {*names, *(exact_model(typed, unfinished) for typed in pulled_as)}
     return [DeleteDownloads(name) for name in sorted(unfinished) if name in meant]

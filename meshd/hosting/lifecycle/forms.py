@@ -54,7 +54,10 @@ def drops_whole_form(spec: ModelSpec, whole: Sequence[Advert], me: NodeId, setti
 
 
 class FormService:
-    """Handles a host's model when some nodes store it whole and others sharded. ``roster`` is that host's view."""
+    """Handles a model that some nodes store whole and others store sharded.
+
+    ``roster`` lists the room's members with their advertisements for that model.
+    """
 
     def __init__(
         self, roster: Roster, links: Links, config: Config, local: LocalModel, advertise: Callable[[], None]
@@ -119,9 +122,9 @@ class FormService:
             self._advertise()
 
     async def _divide_if_too_large(self) -> None:
-        """Fetch the sharded form from a peer if the whole form is too large, and return once it is stored.
+        """Wait until the model proves too large for any single node, and then fetch its sharded manifest from a peer.
 
-        The reconciler then starts a new host.
+        Once the manifest is stored, this returns, and the reconciliation loop restarts the model in its sharded form.
         """
         while True:
             await self._routes_changed.until(lambda: bool(self._others))

@@ -93,11 +93,14 @@ class ModelHost:
         self.retirement = Retirement.NONE
         self._outdated_at = 0.0
         self.usage = usage
-        self.residence: Residence | None = None  # This is the advertised state for on-demand loading.
+        # The node advertises this record of the model's demand and memory use, so that the room can load models on
+        # demand.
+        self.residence: Residence | None = None
         self.hidden = False  # Layers that are about to be unloaded are not advertised, so they get no new work.
         self.closing = False  # A closing host accepts no new work.
         self._began = trio.current_time()
-        # If two different models have the same name, this age helps to decide which one keeps it (see `Offer`).
+        # If two different models have the same name, the node advertises how long it has served this one. That age
+        # helps to decide which model keeps the name.
         self._age_s: float | None = None
         # These scopes cancel the running requests and streams when the host stops.
         self._requests: list[trio.CancelScope] = []
@@ -170,7 +173,8 @@ class ModelHost:
         }
 
     def _check_gaps(self, directory: Directory) -> None:
-        if self.retirement is Retirement.NONE:  # During a KV type change, peers unload their layers deliberately.
+        # Do not report missing layers while the KV cache type is changing, because peers then unload theirs on purpose.
+        if self.retirement is Retirement.NONE:
             self.gaps.check(directory, self.served.spec)
 
     def _reclaim(self, tokens: int) -> bool:
@@ -323,7 +327,9 @@ class ModelHost:
             match event:
                 case Tokens():
                     tokens += len(event.choices)
-                case Started() if not request.pictures:  # A spot check sends only token ids, not images.
+                case Started() if not request.pictures:
+                    # Requests with images cannot be recomputed on another node as a spot check, because a spot check
+                    # sends only token ids.
                     self.admission.consider(request.prompt, event.route)
                 case Finished():
                     self._overclaims.answered(event.route, tokens)

@@ -24,10 +24,11 @@ from meshd.vocabulary import Advert, Capability, LayerRange, NodeId, Offer
 
 
 class HostTable:
-    """The slots and hosts of this node's models.
+    """The table of this node's models.
 
-    Iteration yields the hosts in the order of `shown`. ``changed`` is emitted when the advertisement may have changed.
-    ``processor`` is the CPU placement that a model uses until the GPUs have been tested.
+    Each model has a `Slot`, which tracks its lifecycle, and each running model has a `ModelHost`, which holds its
+    services. Iteration yields the hosts in the order of `shown`. ``changed`` is emitted when the node's advertisement
+    may have changed. ``processor`` is the CPU placement that a model uses until the GPUs have been tested.
     """
 
     def __init__(self, roster: Roster, observer: Observer, processor: Placement) -> None:
@@ -146,10 +147,10 @@ class HostTable:
 
     @property
     def capability(self) -> Capability:
-        """The capability to advertise, which is that of the first model.
+        """The device, memory and speed that this node advertises, which are taken from its default model.
 
-        A node that will take no layers advertises no memory, so that elections do not wait for it. A node that has
-        unloaded its last model advertises memory again once the room has no model.
+        A node that will not load any layers advertises no memory, so that peers do not wait for it when they assign
+        layers. A node that has unloaded its last model advertises memory again once the room has no model.
         """
         first = next(iter(self.shown()), None)
         if first is not None and first.host is not None:
@@ -161,10 +162,10 @@ class HostTable:
         return Capability(self.processor.device, self.processor.capacity_mb)
 
     def verdict(self, advert: Advert) -> Verdict:
-        """Return the verdict of any of this node's models that has rejected the member, or else an undecided verdict.
+        """Return a rejection if the member has failed verification for any of this node's models, or else "undecided".
 
-        The node-wide roster uses this. It never shows a member as admitted, because admission applies to a single
-        model.
+        The node-wide member list uses this. It never shows a member as verified, because verification applies to one
+        model at a time.
         """
         for host in self._hosts():
             verdict = host.roster.verdict(advert.focused(host.digest))

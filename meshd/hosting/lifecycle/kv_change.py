@@ -17,8 +17,11 @@ from meshd.planning.settings import ELECTION_S
 from meshd.status.coverage import missing
 from meshd.vocabulary import LayerRange
 
-FINISH_TIMEOUT_S: Final = 1800.0  # Running requests get this long to finish, enough for 2,000 tokens on a slow device.
-# Loading must begin within this time, which allows for a host restart and an election.
+# Before the KV cache type changes, running requests get this long to finish. That is enough for 2,000 tokens on a slow
+# device.
+FINISH_TIMEOUT_S: Final = 1800.0
+# After the KV cache type has changed, the model must start loading within this time. That allows for restarting its
+# services and assigning its layers.
 LOAD_START_TIMEOUT_S: Final = 2 * ELECTION_S
 LOAD_STALL_TIMEOUT_S: Final = 900.0  # A load that makes no progress for this long has stalled.
 
@@ -60,7 +63,10 @@ def retirement(*, owned: int, relayed: int, other_entries: bool, waited_s: float
 
 
 def _cover_model(members: Iterable[Member], *, judged: bool) -> bool:
-    """Return whether the members' verified layers and spares cover the model. `Member.proven` explains ``judged``."""
+    """Return whether the members together have a verified replica of every layer, in memory or running from disk.
+
+    ``judged`` is passed on to `Member.proven`.
+    """
     stages = (stage for member in members for stage in (member, *member.spares))
     offers = [stage.advert.offer for stage in stages if stage.proven(judged=judged)]
     whole = LayerRange(0, max([1, *(offer.num_layers for offer in offers)]))

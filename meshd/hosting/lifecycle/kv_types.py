@@ -79,7 +79,9 @@ class KvTypeSwitcher:
         if slot is not None:
             change.names.add(slot.name)
         if host is self._hosts.first:
-            change.names.add("")  # Also hold requests that name no model, or a different model would serve them.
+            # This is the default model, so requests that name no model must wait too. Otherwise a different model would
+            # serve them.
+            change.names.add("")
         is_starting = slot is not None and (slot.phase is SlotPhase.SEARCHING or slot.is_opening)
         change.see(members, kv_type, now, judged=host is not None, is_ready_here=not (is_starting or _retires(slot)))
         return change if change.holds_requests or has_outdated else None

@@ -29,9 +29,10 @@ def namesakes(directory: Directory, name: str) -> dict[str, list[Offer]]:
 
 
 def prevailing(offers: dict[str, list[Offer]]) -> str | None:
-    """Return the digest that wins a name conflict, or None until every side has advertised an age.
+    """Return the digest of the model that keeps a name that several different models share.
 
-    Older releases are recognised by not advertising ``guides``.
+    Returns None until the nodes have advertised how long each of the models has been served. A model on an older
+    release takes precedence; such a release is recognised by the missing ``guides`` feature flag.
     """
     ranks = []
     for digest, side in offers.items():

@@ -26,7 +26,8 @@ class NodeOrders:
     async def load(self, typed: str, origin: Origin) -> str:
         """Start serving a model on this node, and return its name. Raises CallerError, Conflict."""
         await self._hosting.poll_store()
-        with trio.move_on_after(2 * DRAIN_S):  # A pull may have just pointed the name at different files.
+        # A pull may have just replaced this model's files, so wait for the node to finish switching to them.
+        with trio.move_on_after(2 * DRAIN_S):
             await self._hosting.until_idle(typed)
         name = self.load_known(typed, origin, exact=typed in self._hosting.reader.snapshot.digests)
         if origin is Origin.HERE:

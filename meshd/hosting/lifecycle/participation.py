@@ -45,8 +45,8 @@ class Participation:
         self._table = model_list.table
         self._own = model_list.own
         self._hosts = hosts
-        # Only deletions that were deferred by a store failure survive a restart. Others are dropped, because an older
-        # version may have pulled the same files again in the meantime.
+        # These models are waiting to be deleted. After a restart, only deletions that a store failure had deferred are
+        # resumed. Others are dropped, because an older meshd may have pulled the same files again in the meantime.
         self.pending_deletes = set(self._own.deferred)
         # This maps the digest of each model that was unloaded here to its last context length.
         self.contexts_when_stopped: dict[str, int] = {}

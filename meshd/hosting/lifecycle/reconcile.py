@@ -18,8 +18,8 @@ from meshd.hosting.lifecycle.wanted import DesiredModel, may_serve
 from meshd.hosting.stored.store_snapshot import StoreSnapshot
 from meshd.vocabulary import MAX_MODELS, stored_name
 
-# Another digest must win a name conflict for this long before the node switches, because advertisements arrive one at a
-# time.
+# If two different models have the same name, the other one must be preferred for this long before the node switches to
+# it. The delay allows all peers' advertisements to arrive.
 CONFLICT_S: Final = 0.5
 # These two messages are logged as the reason for unloading a model.
 UNLISTED: Final = "it has left the model list"
@@ -42,7 +42,7 @@ class Start:
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """Stop a model and free its slot. ``why`` is the reason to log, or "" if no unload should be logged."""
+    """An action that stops serving a model. ``why`` is the reason to log, or "" to log nothing."""
 
     name: str
     why: str = ""
@@ -50,14 +50,14 @@ class Stop:
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """Stop a model and resolve its name again."""
+    """An action that stops a model and then looks up its name again to restart it."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class Fetch:
-    """Fetch a listed model's metadata files from peers into the store."""
+    """An action that fetches the metadata files of a model on the room's model list from peers."""
 
     model: ListEntry
 
@@ -162,7 +162,8 @@ def _is_outdated(slot: SlotState, model: DesiredModel, situation: Situation) -> 
     """Return whether the slot's name now resolves to a different model or storage form (whole or sharded)."""
     if slot.phase is SlotPhase.SEARCHING:
         return False
-    if not slot.files:  # This is a synthetic test model, which may be listed with different options.
+    # A model without files is a synthetic test model. It is outdated if the model list now gives it different options.
+    if not slot.files:
         return model.origin is Origin.LIST and slot.given not in ("", model.given)
     if situation.store is None or situation.read_at is None or situation.read_at <= slot.found_at:
         return False
@@ -229,7 +230,9 @@ def _fetch_listed_metadata(situation: Situation) -> Iterator[_Job]:
             continue
         if record.model.files not in store.digests.values():
             yield name, [Fetch(record.model)]
-        elif situation.read_at is not None:  # A stale snapshot could miss a newer pull, which takes precedence.
+        elif situation.read_at is not None:
+            # Replace files only right after a scan of the store. An older scan could miss a recent pull, whose files
+            # take precedence.
             yield name, _replace(record, store, situation)
 
 

@@ -38,13 +38,13 @@ from meshd.vocabulary import Demand, LayerRange, Residence
 # The service replans at this interval while no request is waiting.
 POLL_S: Final = 0.25
 FAST_POLL_S: Final = 0.1  # This shorter replanning interval applies while a request is waiting.
-# Like the election, the service collects gossip for this long before it reports a model as unavailable.
+# The service waits this long for peers' advertisements before it may report a model as unavailable.
 SETTLE_S: Final = 2.0
 
 
 @dataclass(slots=True)
 class _Resident:
-    """A model with a replica on this node, and the `ModelTurn` that protects it from eviction."""
+    """The on-demand loading state of one model on this node. ``turn`` protects a newly loaded model from eviction."""
 
     host: ModelHost
     replica: Replica
@@ -53,7 +53,7 @@ class _Resident:
 
 
 class ResidencyService:
-    """Advertises each model's demand, and passes the room's plan to the elections.
+    """Advertises the demand for each model, and passes the room's memory plan to each model's layer assignment.
 
     Run it in a nursery. ``free_bytes`` is advertised to peers. ``others_join`` returns whether more nodes are about to
     offer the model with a given digest.
@@ -188,7 +188,9 @@ class ResidencyService:
     @property
     def _keep_s(self) -> float:
         if not self.shares:
-            return RECENT_S  # The nodes that could unload the model decide its keep-alive.
+            # This node never unloads its model, so it reports only recent use and leaves the keep-alive to the nodes
+            # that could unload it.
+            return RECENT_S
         return math.inf if self._config.keep_alive is None else self._config.keep_alive
 
     def _in_use(self, directory: Directory) -> bool:
@@ -214,7 +216,9 @@ class ResidencyService:
         self._reconcile_tokenizers(residents, now)
         if not self._in_use(self._roster.directory):
             self._needed = trio.Event()
-            for resident in residents:  # A node with a single model always loads as much as fits.
+            # On-demand loading is now inactive. Clear the flag that allows a partial load, because a node with a single
+            # model always loads as many layers as fit.
+            for resident in residents:
                 resident.host.served.note_memory(lost=False)
 
     def _reconcile_tokenizers(self, residents: list[_Resident], now: float) -> None:
@@ -280,7 +284,8 @@ class ResidencyService:
         lacks_memory = host.digest in self._too_large or (host.served.has_lost_memory and bool(_gaps(host)))
         host.served.note_memory(lost=lacks_memory and host.is_on_disks)
         planned = self._layout.model(host.digest)
-        # The next plan will show whether the model fits with overflow to disk.
+        # Do not report the model as too large yet. The next plan will show whether it fits if some layers run from
+        # disk.
         if host.served.has_lost_memory and not (planned and planned.overflows):
             self._too_large.discard(host.digest)
 
@@ -352,7 +357,8 @@ def _is_changing(member: Member, digest: str) -> bool:
     if advert.free_bytes is None or member.is_unheard:
         return True
     for offer in advert.offers:
-        if offer.residence is None:  # The node has only just resolved that model.
+        # The node has only just found this offer's model, and has not advertised its memory use yet.
+        if offer.residence is None:
             return True
         can_hold = advert.focused(offer.digest).capability.capacity_mb > 0
         if offer.digest != digest and can_hold and offer.assigned is None and not offer.residence.movable:

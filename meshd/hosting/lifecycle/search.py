@@ -24,7 +24,8 @@ from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.models.storage.store_thread import in_store_thread
 from meshd.status.model import NO_REASON, Reason, ReasonCode
 
-# A pull from the source waits this long, because peer discovery takes a second or two.
+# The node waits this long before downloading a model from its source, because a peer may have the model and discovering
+# peers takes a second or two.
 PEER_DISCOVERY_WAIT_S: Final = 3.0
 # The search waits this long before it retries a download from the source, or a fetch that the local disk refused.
 RETRY_S: Final = 10.0
@@ -71,7 +72,8 @@ class NameSearch:
 
     async def _from_store(self) -> LocalModel | None:
         name = self._config.model
-        if name is None or is_hash_model(name):  # Neither case reads the disk.
+        # An unnamed or synthetic model needs no disk access, and so no worker thread.
+        if name is None or is_hash_model(name):
             return model.named(self._config, self._store)
         return await in_store_thread(model.named, self._config, self._store)
 
@@ -124,5 +126,6 @@ class NameSearch:
     def _peer_may_supply(self) -> bool:
         """Return whether a peer may still supply a model that its source has refused."""
         if self._roster.directory.peers:
-            return self._refusals < 2  # A peer that is starting will advertise its model before the next attempt.
+            # Allow one more attempt, by which time a peer that is still starting will have advertised its model.
+            return self._refusals < 2
         return bool(self._config.join or self._config.next)  # A configured peer may start later.

@@ -107,7 +107,8 @@ class HostingService:
         self._job_ended = Wakeup()
         self.turn()
         roster.changed.subscribe(self._on_directory)
-        # Reconcile immediately, or a model that peers are unloading would be reported as a coverage gap.
+        # Reconcile as soon as a peer changes the model list. Otherwise this node would report missing layers for a
+        # model that its peers are unloading on purpose.
         model_list.heard.subscribe(self._due.set)
         model_list.deleted.subscribe(self._on_deleted)
 
@@ -157,7 +158,8 @@ class HostingService:
     async def drop(self, slot: Slot, why: str) -> None:
         """Stop a model at an operator's request, even if it is in use or is one of the node's own models."""
         self.own_models.forget(slot.name)
-        self.decided.emit()  # Publish the reason before the layers disappear from the advertisement.
+        # Publish why the model is stopping before its layers disappear from the node's advertisement.
+        self.decided.emit()
         self._due.set()
         with trio.CancelScope(shield=True):  # A client disconnect must not leave the slot half closed.
             await self._stop(slot, why)
@@ -351,7 +353,8 @@ class HostingService:
                 self.participation.note_refusal(model.name, Reason(ReasonCode.GIVEN_UP, error.message))
                 return
         config = replace(self._config, model=model.given or None, dtype=model.dtype, layers=model.layers)
-        # With several models, one that does not support the KV type is served without it.
+        # ``--kv-type`` is mandatory only for a node's single configured model. Any other model is served even if it
+        # does not support that type.
         if self._config.models != (model.given,):
             config = replace(config, kv_type=None)
         search = NameSearch(
@@ -411,7 +414,9 @@ class HostingService:
         try:
             if not await self.writer.delete(effect):
                 return
-        except StoreFull:  # The files are kept under another name anyway, so waiting costs no space.
+        except StoreFull:
+            # The disk was too full to record another model name that shares these files. Retry later; the deletion
+            # would not have freed any space.
             if not effect.model:
                 raise
             self.participation.note_deletion(effect.model)

@@ -17,8 +17,10 @@ from meshd.vocabulary import LayerRange
 class Origin(Enum):
     """Why this node serves a model."""
 
-    OWN = auto()  # The model was configured, loaded by an operator or adopted from peers.
-    HERE = auto()  # An operator loaded the model on this node only, so peers must not adopt it.
+    # The model is in the node's settings, was loaded by an operator, or was picked up automatically because peers serve
+    # it.
+    OWN = auto()
+    HERE = auto()  # An operator loaded the model on this node only, so peers must not start serving it automatically.
     LIST = auto()  # The model is on the room's model list.
 
 
@@ -30,7 +32,7 @@ class OwnEntry:
     given: str  # This is the model's ``--model`` argument.
     dtype: str
     origin: Origin = Origin.OWN
-    adopted: bool = False  # An adopted model was not requested here, but taken from peers that serve it.
+    adopted: bool = False  # This is True if the node serves the model only because its peers do.
 
 
 class SlotPhase(Enum):
@@ -48,7 +50,8 @@ class SlotState:
     """A snapshot of one model's slot, as input for `wanted` and `reconcile`."""
 
     name: str
-    given: str  # This is empty if the model was adopted from peers.
+    # This holds the model's ``--model`` argument, or "" if the node serves the model only because its peers do.
+    given: str
     origin: Origin
     phase: SlotPhase
     digest: str = ""
@@ -63,7 +66,7 @@ class SlotState:
 
     @property
     def is_adopting(self) -> bool:
-        """Whether the slot is still searching for a model to adopt from peers.
+        """Whether the node is still looking for a model that it wants to serve only because its peers serve it.
 
         The model counts as one of the node's own only once it is found.
         """
@@ -85,11 +88,14 @@ class Situation:
     adopted: Set[str] = frozenset()
 
     # The next fields describe this node's participation in the model list.
-    joined: Sequence[str] = ()  # These models were added on this node, although it does not otherwise follow the list.
+    # Users added these models to the room through this node, so it serves them even though it ignores the rest of the
+    # model list.
+    joined: Sequence[str] = ()
     # These models were unloaded or failed here, and are skipped until they are requested again.
     declined: Set[str] = frozenset()
     unavailable: Set[str] = frozenset()  # These models' files could not be fetched in several attempts.
-    to_give_up: Set[str] = frozenset()  # A deletion or replacement of these models applies to this device.
+    # The room has deleted or replaced these models, and this device must give up their old files too.
+    to_give_up: Set[str] = frozenset()
     pending_deletes: Set[str] = frozenset()  # The node has received deletions of these models since it started.
     rekeyed: bool = False  # The mesh keys have changed, and the node has not met a peer since.
 

@@ -44,7 +44,7 @@ class Slot:
         self.usage = usage or ModelUsage(now)
         self.local: LocalModel | None = None  # This is set once the model is found.
         self.host: ModelHost | None = None  # This is set while the model runs.
-        self.refusal = NO_REASON  # This explains a permanent failure.
+        self.refusal = NO_REASON  # If the model has failed permanently on this node, this holds the reason.
         # This warning is set if the local version of the model was renamed because the room serves a different version.
         self.warning = warning
         self.found: Signal[[LocalModel]] = Signal()

@@ -103,7 +103,10 @@ class StoreWriter:
         return True
 
     async def _delete_replaced(self, effect: Delete) -> bool:
-        """Delete replaced files if the evictor allows it. That check may take minutes, so it runs without the lock."""
+        """Delete a model's old files after a new version has replaced them, if the eviction safety check allows it.
+
+        That check may take minutes, so it runs without the lock. Returns False if the deletion is no longer valid.
+        """
         if not still_holds(effect, self._list.table):
             return False
         name = effect.replaced
@@ -126,7 +129,10 @@ class StoreWriter:
 
     @asynccontextmanager
     async def retaining(self, folder: Path | None) -> AsyncIterator[None]:
-        """Keep a model's files even if a pull replaces its name, because the engine may need to reload them."""
+        """Protect a model's files from deletion for the duration of the block, even if a pull brings a newer version.
+
+        The running engine may need to load the files again.
+        """
         if folder is None:
             yield
             return

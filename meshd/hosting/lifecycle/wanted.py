@@ -31,8 +31,9 @@ class DesiredModel:
     origin: Origin
     digest: str = ""  # An empty digest accepts whichever model the name resolves to.
     dtype: str = "auto"  # A listed model's name already includes its dtype.
-    layers: LayerRange | None = None  # None lets the election choose the layers.
-    awaits_files: bool = False  # The model is listed, but not yet stored under its name.
+    layers: LayerRange | None = None  # If this is None, the room assigns this node's layers automatically.
+    # This is True if the model is on the room's model list, but the local store does not have it under that name yet.
+    awaits_files: bool = False
 
 
 def wanted(situation: Situation) -> dict[str, DesiredModel]:
@@ -52,9 +53,10 @@ def wanted(situation: Situation) -> dict[str, DesiredModel]:
 
 
 def _is_still_wanted(own: OwnEntry, situation: Situation) -> bool:
-    """Return whether one of the node's own models is still wanted.
+    """Return whether the node should keep serving a model independently of the room's model list.
 
-    A model is dropped if it duplicates another of the node's models. An adopted model is dropped once it is listed.
+    It should not if the model duplicates another of the node's models. A model that was picked up from peers is handed
+    over to the model list once it appears there.
     """
     slot = situation.slot_named(own.name)
     if slot is None:
@@ -161,11 +163,12 @@ def _to_adopt(situation: Situation, models: list[DesiredModel]) -> Offer | None:
     is_empty = all(model.awaits_files for model in models)
     if offer is None or (is_empty and not situation.has_served):
         return offer
-    # The node has unloaded its last model, or its pinned layers are already in use.
+    # Do not pick up the peers' model if this node has unloaded its last model, or if its ``--layers`` setting already
+    # applies to another one.
     if is_empty or config.layers is not None:
         return None
     is_lists_business = any(record.model.digest == offer.digest for record in situation.table.records())
-    # A model is adopted only once, so that it does not return after an unload.
+    # A model is picked up from peers only once, so that it does not come back after an operator unloads it.
     if is_lists_business or offer.digest in situation.adopted:
         return None
     return offer
