@@ -46,7 +46,7 @@ class ClaimBook:
         self._heard: dict[NodeId, _ReceivedClaim] = {}
 
     def receive(self, claim: Claim, now: float) -> None:
-        """Store a node's claim, unless it is from an older epoch or engine generation."""
+        """Store a node's claim on a layer range, unless it predates a restart of that node or its engine."""
         known = self._heard.get(claim.node_id)
         if known is not None and (claim.epoch, claim.generation) < (known.claim.epoch, known.claim.generation):
             return
@@ -63,7 +63,8 @@ class ClaimBook:
         self, digest: str, present: Collection[NodeId], suspects: Collection[NodeId], now: float
     ) -> list[Claim]:
         """Return a model's claims that have neither expired nor stalled, from present nodes that are not suspect."""
-        # A stalled claim is kept while its owner repeats it. If it were forgotten, the next repeat would count as new.
+        # Delete only the claims that are no longer being renewed. If a stalled claim were deleted, its next renewal
+        # would look like a new claim and reset the stall timer.
         valid_s = self._settings.claim_valid_s
         self._heard = {key: heard for key, heard in self._heard.items() if now < heard.heard_at + valid_s}
         return [

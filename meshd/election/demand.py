@@ -14,14 +14,15 @@ from meshd.vocabulary import MAX_LAMPORT_TIME, Demand, Residence
 
 # A model stays busy this long after a request, so that back-to-back requests do not change the advertisement.
 BUSY_S: Final = 3.0
-# While another model is waiting, a model stays busy only this long beyond its clients' usual gap between requests.
+# While another model is waiting for memory, a model counts as busy after a request only for its clients' usual gap
+# between requests plus this margin.
 CONTENDED_BUSY_S: Final = 0.2
 # A model counts as recently used for this long after its last request.
 RECENT_S: Final = 60.0
 # Once a request has waited this long for its model, even a busy model may be evicted to free memory for it. The delay
 # gives the busy model time to finish a short response.
 OVERDUE_S: Final = 2.0
-SWITCH_S: Final = 3.0  # This is the maximum overhead of switching models, excluding the load itself.
+SWITCH_S: Final = 3.0  # Switching between models is assumed to take up to this long in addition to the load itself.
 MAX_EVICTION_PROTECTION_S: Final = 120.0
 
 
@@ -118,8 +119,8 @@ class ModelUsage:
             active is Demand.BUSY and self.demand is not active,
             active is None and self.demand >= Demand.BUSY,
         )
-        # When another model is waiting, several models may stop being busy at the same time. Those that got a timestamp
-        # recently keep it, which preserves their LRU order.
+        # Give the model a new LRU timestamp when it becomes busy or idle. While another model is waiting, several may
+        # become idle at once, so a model with a recent timestamp keeps it to preserve their order.
         if begins or (ends and (now - self._numbered_at >= BUSY_S or not rival or self.keep_s != self._asked_s)):
             self.used, self.keep_s = min(max(clock, self._newest.used) + 1, MAX_LAMPORT_TIME), self._asked_s
             self._numbered_at = now
@@ -145,12 +146,12 @@ class ModelUsage:
 
 
 class ModelTurn:
-    """The period (a *turn*) for which a newly loaded model is protected from eviction.
+    """Protects a newly loaded model from eviction for a while, so that competing models do not thrash.
 
-    A turn lasts as long as the model switch took, so at most half of the time is spent loading. It ends early when the
-    model becomes idle, unless another model was waiting during the load, which shows that several clients compete. A
-    later request may just be the same client's next one, because its entry node can admit the stages before this node
-    does.
+    The protection lasts as long as the model switch took, so at most half of the time is spent loading. It ends early
+    when the model becomes idle, unless another model was already waiting during the load, which shows that several
+    clients compete. A request that arrives after the load does not show that. It may be the same client's next request,
+    because the client's entry node can verify and use the model before this node considers it loaded.
     """
 
     def __init__(self) -> None:
@@ -165,9 +166,10 @@ class ModelTurn:
         return self._loading_since is not None
 
     def loading(self, now: float, *, begun: bool) -> None:
-        """Record that layers are being fetched or loaded.
+        """Record that layers are being fetched or loaded, in order to time the load.
 
-        ``begun`` means that they are on disk. Download time is not counted, because the next load will not need it.
+        ``begun`` means that the layers are on disk. Download time is not counted, because the next load will not need
+        it.
         """
         if not begun or self._loading_since is None:
             self._loading_since = now

@@ -18,10 +18,11 @@ class SendClaim:
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """An effect that fetches, loads and verifies a layer range. Report `progressed`, then `loaded` or `failed`.
+    """An instruction to fetch, load and verify a layer range.
 
-    If ``beside`` is set, the old range keeps serving meanwhile. A subrange of the current range only narrows what the
-    same worker advertises. It takes effect immediately, and no `Drop` follows.
+    The caller reports back through the elector's `progressed` method, and then `loaded` or `failed`. If ``beside`` is
+    set, the old range keeps serving meanwhile. If the new range lies within the current one, the same worker just
+    advertises fewer layers. That takes effect immediately, and no `Drop` follows.
     """
 
     layers: LayerRange
@@ -31,7 +32,7 @@ class Load:
 
 @dataclass(frozen=True, slots=True)
 class Drop:
-    """An effect that hands over a layer range's sessions and unloads it. Report `dropped` afterwards.
+    """An instruction to hand over a layer range's sessions, unload it, and then call the elector's `dropped` method.
 
     ``for_good`` means that no other range replaces it.
     """

@@ -51,8 +51,10 @@ NEVER: Final = float("inf")
 # A node retries this many times to get other replicas' promise to keep the layers that it wants to unload.
 _MAX_HOLD_RETRIES: Final = 3
 _POLL_S: Final = 0.1  # This is the polling interval while waiting for memory or for requests to finish.
-YIELD: Final = "yield"  # This ``why`` value means that the layers were unloaded for the owner's other programs.
-ASIDE: Final = "aside"  # This ``why`` value means that the device takes no layers because it is remote.
+# This reason code means that the layers were unloaded because other programs on the device need the memory.
+YIELD: Final = "yield"
+# This reason code means that the device loads no layers because it is remote from the rest of the room.
+ASIDE: Final = "aside"
 # The node reconsiders its layers at this interval while it is remote or other programs need its memory.
 _YIELD_POLL_S: Final = 1.0
 # When a node frees memory for other programs, its requests get this long to migrate. After that they are forced to fail
@@ -100,7 +102,7 @@ class Elector:
         self._around, self._planned = NO_OTHER_MODELS, (EMPTY, EMPTY)
         self._rng, self._epoch = rng, epoch
         self._pinned, self._resume = pinned, resume
-        # These track the other nodes' claims and the holds that this node has granted.
+        # These track the layers that peers are about to load, and this node's promises to keep its own layers loaded.
         self._claims, self._grants = ClaimBook(settings), Grants(settings.hold_s)
         self._watch = ViewHistory(me, spec.digest, settings)
         # The first decision waits until this time, so that gossip can discover the room.
@@ -115,7 +117,7 @@ class Elector:
         # The serving engine has this range in memory, which may be wider than the advertised range.
         self._loaded: LayerRange | None = None
         self._was_whole = False  # The room has served all layers at some point since this node took its range.
-        self._next_ask = 0  # This counter generates the ids of hold requests.
+        self._next_ask = 0  # This counter numbers the requests that ask peers to keep layers loaded.
 
     @property
     def taking(self) -> tuple[LayerRange, TaskPhase, float] | None:
@@ -150,7 +152,7 @@ class Elector:
 
     @property
     def demand(self) -> Demand:
-        """The room's demand for the model."""
+        """How urgently the room needs this model in memory, from expired keep-alive to an overdue request."""
         model = self._around.layout.model(self._spec.digest)
         return model.demand if model else Demand.KEPT
 
@@ -171,7 +173,7 @@ class Elector:
 
         If a node has joined, left or changed its layers, the next placement decision is scheduled early.
         """
-        # A graceful leave is probably a restart, after which the peer resumes the same layers.
+        # A peer that leaves gracefully is probably restarting and will reload the same layers, so postpone rebalancing.
         if view.leaving & self._watch.present:
             self._cool_at = max(self._cool_at, now + self._settings.restart_s)
             self._stands_in = False
@@ -334,10 +336,11 @@ class Elector:
         return part.layers if part else None
 
     def _must_leave(self, now: float) -> bool:
-        """Return whether the plan removes this node's layers, or changes them for a reason that justifies a reload.
+        """Return whether this node must unload its layers to follow the room's plan.
 
-        A longer context justifies a reload only until the model has been fully loaded once. The planner does not know
-        that history, and it also treats suspect or unverified nodes as not serving.
+        It must if the plan gives it no layers, or different layers for a reason that justifies a reload. A longer
+        context justifies a reload only until the model has been fully loaded once. The plan is not followed blindly,
+        because the planner does not know that history, and treats suspect or unverified nodes as not serving.
         """
         planned = self._planned_layers(now)
         if planned is None or self.held is None:
@@ -425,8 +428,8 @@ class Elector:
     def _free_choice(self, now: float) -> Decision:
         if self._pinned is not None:
             return Decision(self._pinned, "pinned")
-        # With shared memory, resuming could take memory that is planned for other models, so the planner handles the
-        # old range.
+        # Reload the previous layer range only if this model has the node to itself. Otherwise the range could take
+        # memory that is planned for other models, so the planner decides.
         if self._resume is not None and not self.shares and self._useful(self._resume, self._others(now)):
             return self._within_disk(Decision(self._resume, "resume"))
         return self._within_disk(self._planned_assignment(None, now))
@@ -465,7 +468,8 @@ class Elector:
     def _planned_assignment(self, mine: LayerRange | None, now: float) -> Decision:
         """Return the layers that the plan assigns to this node, with the reason.
 
-        New layers are returned only after the layers that are evicted for them are no longer advertised.
+        If other layers must be evicted to make space, the new ones are returned only after that memory is advertised as
+        free.
         """
         layout, goal = self._plan(mine, now)
         part = goal.part(self.me, self._spec.digest)
@@ -553,11 +557,12 @@ class Elector:
         return self._watch.others(claims, started=started, moving=self.held is not None, now=now)
 
     def _partners(self, now: float) -> list[RoomDevice]:
-        """Return the peers to consider when evaluating a move.
+        """Return the peers to take into account when deciding whether this node should change its layer range.
 
-        A peer without layers counts only once it has made a claim, because it chooses first and may fill the gap alone.
-        If this node serves a single model, peers that share memory among models always count: they claim nothing until
-        the plan covers the model, and the plan never moves a single-model node.
+        A peer without layers is left out until it claims some, because it chooses first and may cover the missing
+        layers by itself. The exception is that a single-model node always includes multi-model peers. Those peers claim
+        nothing until the plan covers the whole model, and the plan never moves a single-model node, so each would wait
+        for the other.
         """
         exclusive = self._watch.exclusive
         return [d for d in self._others(now) if d.layers or (self.me in exclusive and d.node_id not in exclusive)]
@@ -585,21 +590,22 @@ class Elector:
             choice = Decision(task.layers, task.why)
         if choice.layers is None:
             return self._give_up(now, self._settings.retry_s)
-        # Changing the claim is time-limited, or a stream of joining nodes could delay it forever. An extra replica is
-        # harmless.
+        # The claimed range may be revised only for a limited time, or a stream of joining nodes could postpone the load
+        # forever. At worst this loads a redundant replica.
         patient = now - task.began < 3 * self._settings.claim_s
         occupied = self.shares and self._footprint.size_bytes(choice.layers) > self._around.vacant_bytes
         if choice.layers != task.layers and (patient or occupied):
             task.layers, task.why, task.due = choice.layers, choice.why, now + self._objection_window_s()
             return self._announce(task, now)
-        if occupied:  # The evicted layers are still draining.
+        if occupied:  # The layers that are being evicted still occupy the memory, so check again shortly.
             task.due = now + _POLL_S
             return []
         task.layers = choice.layers
         return self._load(task, beside=False, now=now)
 
     def _all_follow_one_plan(self, claimed: LayerRange, now: float) -> bool:
-        """Return whether this node's claim and all peers' ranges match the plan for an empty room.
+        """Return whether the ``claimed`` layers and all peers' ranges match the plan made as if no node held any
+        layers.
 
         If so, the claim is kept. Replanning around the first claims could give other shard boundaries than
         `planning.forecast` predicted.
@@ -658,9 +664,10 @@ class Elector:
         if move.beside:
             return move.leaves
         replicas = counts((d.layers for d in self._others(now) if d.layers), self._sizes.num_layers)
-        # If this node is the only replica of some layers, the new range includes them too, or the move would not have
-        # been proposed. Reloading them is harmless, because the room cannot serve the model anyway. For the layers that
-        # this node gives up, a peer that already serves them must promise to keep them.
+        # The old range is unloaded before the new one loads, so peers must normally promise to keep all of it. If some
+        # of it has no other replica, they are asked only for the layers that this node gives up for good. The
+        # unreplicated layers are always part of the new range, and reloading them is harmless because the room cannot
+        # serve the model anyway.
         sole = 0 in replicas[self.held.start : self.held.end]
         return move.leaves if sole else (self.held,)
 
@@ -703,7 +710,8 @@ class Elector:
             return []
         if self._loads_first(task):
             return [Drop(old), *self._hold(task, now)]
-        if self._move_if_still_useful(task, now) is None:  # The room changed while the hold requests were in flight.
+        # The room changed while this node was waiting for its peers' promises, and the move no longer helps.
+        if self._move_if_still_useful(task, now) is None:
             return self._give_up(now, self._rng.uniform(0.5, 2.0))
         if self._in_place(task):
             return self._load(task, beside=True, now=now)

@@ -57,7 +57,8 @@ class RoomView:
     suspects: frozenset[NodeId] = frozenset()
     leaving: frozenset[NodeId] = frozenset()
     surroundings: Surroundings = NO_OTHER_MODELS
-    # Claims wait this much longer, so that an objection from the most distant member can arrive.
+    # After announcing which layers it will load, a node waits this much longer, so that a competing claim from the most
+    # distant member can arrive.
     allowance_s: float = 0.0
 
 

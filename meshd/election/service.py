@@ -33,8 +33,11 @@ from meshd.signals import Signal
 from meshd.status.model import AWAY, NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import Advert, Demand, LayerRange, Loading, ModelSpec, NodeId, NodeStatus
 
+# A request that asks a peer to keep some layers loaded times out after this long.
 HOLD_REQUEST_TIMEOUT_S: Final = 5.0
-POLL_S: Final = 0.5  # Claims are renewed and stalls are detected at least this often.
+# The election loop runs at least this often, to renew this node's claim on its layers and to detect stalled loads.
+POLL_S: Final = 0.5
+# This maps each reason for loading or unloading a model to the text that is logged.
 _RESIDENCY_REASONS: Final = {
     "request": "a request waits",
     "room": "there is room",
@@ -268,7 +271,8 @@ class ElectionService:
             with trio.move_on_after(HOLD_REQUEST_TIMEOUT_S):
                 if (answer := await ask_peer(self._links, peer, question)) is not None:
                     given = HoldAnswer.read_untrusted(answer)
-                    # Refresh the view, because a gap may have been filled since the request was sent.
+                    # Refresh the view of the room first, because another node may have loaded the missing layers since
+                    # the request was sent.
                     self._show_room()
                     self._carry(self.elector.receive(given, peer, trio.current_time()))
         except MeshdError:
@@ -297,9 +301,10 @@ def leaving(directory: Directory) -> frozenset[NodeId]:
 
 
 def taking_part(directory: Directory) -> list[Member]:
-    """Return the members that count in the election: present, not refused, and wire-compatible.
+    """Return the members that take part in assigning layers.
 
-    Refused and incompatible nodes get no requests. Counting them as replicas would leave their ranges unfilled.
+    Nodes that are draining, have failed verification or use an incompatible protocol are excluded. They get no new
+    requests, so counting them as replicas would leave their layers unserved.
     """
     return [
         member
@@ -310,7 +315,10 @@ def taking_part(directory: Directory) -> list[Member]:
 
 
 def claim_of(advert: Advert) -> Claim:
-    """Extract the claim from an advertisement. A claim without layers is a withdrawal."""
+    """Return the layers that a node advertises as about to load, as a `Claim`.
+
+    If the node is not loading anything, the claim has no layers, which withdraws any earlier claim.
+    """
     loading = advert.offer.loading
     return Claim(
         advert.node_id,

@@ -51,7 +51,7 @@ class ReplicaTask:
     tries: int = 0
 
     def enter(self, phase: TaskPhase, *, due: float) -> None:
-        """Go on to the next phase."""
+        """Move the task to ``phase``, which times out at the time ``due``."""
         assert phase in TRANSITIONS[self.phase], f"{phase} cannot follow {self.phase}"  # noqa: S101 - This is an invariant.
         self.phase = phase
         self.due = due

@@ -23,13 +23,15 @@ from typing import Final
 from meshd.election.admission.qspec import probe_compute_s
 from meshd.vocabulary import Advert, LayerRange, NodeId
 
-# This grace period is added to the expected compute time. After it, the probe's task is presumed dead.
+# A test of a peer (probe) is considered lost if it exceeds its expected compute time by this much.
 PROBE_GRACE_S: Final = 20.0
-# The next probe starts after this delay even if one is still running, which happens only with a slow or hung device.
+# Peers are normally tested one at a time. If a test is still running after this long, its peer is slow or hung, and the
+# next test starts anyway.
 OVERDUE_S: Final = 0.5
 # At most this many probes run concurrently.
 MAX_IN_FLIGHT: Final = 8
-_FAILED_BACKOFF_S: Final = (5.0, 300.0)  # These are the initial and maximum retry delays.
+# A peer that fails its test is tested again with exponential backoff between these two delays.
+_FAILED_BACKOFF_S: Final = (5.0, 300.0)
 # These initial and maximum retry delays apply if a probe could not be run at all.
 _UNAVAILABLE_BACKOFF_S: Final = (0.5, 30.0)
 # A node that computed a wrong result while serving is not tested again for at least this long.
@@ -39,7 +41,7 @@ NEVER: Final = float("inf")
 
 @dataclass(frozen=True, slots=True, order=True)
 class Subject:
-    """The key of an admission verdict: one start of a node's engine, with one layer range of one model."""
+    """Identifies what a correctness test has verified: one start of a node's engine, with one layer range of one model."""
 
     node_id: NodeId
     epoch: int
@@ -49,7 +51,7 @@ class Subject:
 
 
 def subject_of(advert: Advert) -> Subject | None:
-    """Return the key for verdicts on the advertised engine; None while the node holds no layers."""
+    """Return the key under which test results for the advertised engine are stored, or None if it holds no layers."""
     if advert.offer.layers is None or not advert.offer.digest:
         return None
     return Subject(advert.node_id, advert.epoch, advert.offer.generation, advert.offer.layers, advert.offer.digest)
@@ -90,9 +92,9 @@ class VerdictBook:
                 del self._out[subject]
 
     def verdict(self, advert: Advert) -> tuple[bool | None, str]:
-        """Return whether a peer is admitted, and the reason.
+        """Return whether a peer has passed this node's correctness test, and the reason.
 
-        The verdict is None if the peer has not been probed yet, in which case no requests are routed to it.
+        The result is None if the peer has not been tested yet, in which case no requests are routed to it.
         """
         subject = subject_of(advert)
         if subject is None:
@@ -113,7 +115,7 @@ class VerdictBook:
         if not due:
             return None
         chosen = min(due, key=lambda s: (self._entries[s].admitted is not None, self._entries[s].due, s))
-        # A probe that never returns must not be repeated immediately.
+        # Schedule the next test for when this one times out, in case no result is ever reported.
         until = self._entries[chosen].due = now + self._entries[chosen].patience_s
         self._out.pop(chosen, None)  # Reinserting the key keeps the dict ordered by start time.
         self._out[chosen] = now, until
@@ -128,7 +130,7 @@ class VerdictBook:
         return True
 
     def failed(self, subject: Subject, reason: str, now: float) -> bool:
-        """Record a failed probe."""
+        """Reject a peer that failed its correctness test, and schedule a retest. Return False if no test was running."""
         entry = self._take(subject)
         if entry is None:
             return False
@@ -138,7 +140,7 @@ class VerdictBook:
         return True
 
     def unavailable(self, subject: Subject, reason: str, now: float) -> bool:
-        """Record that the probe could not run."""
+        """Record that a peer's correctness test could not be run, and schedule a retry. Return False if none was running."""
         entry = self._take(subject)
         if entry is None:
             return False
@@ -190,7 +192,10 @@ def _backoff_s(bounds: tuple[float, float], times: int) -> float:
 
 
 class ProbeGate:
-    """Lets one peer at a time probe this node. Otherwise probes would monopolise a joining node."""
+    """A lock that lets only one peer at a time run a correctness test (probe) on this node.
+
+    All peers test a node when it joins, and without the lock their tests would monopolise its engine.
+    """
 
     def __init__(self) -> None:
         self._inside: tuple[NodeId, float] | None = None

@@ -43,8 +43,8 @@ from meshd.vocabulary import LayerRange, ModelSpec, NoTrial, stored_name
 FETCH_RETRY_S: Final = 5.0
 # A background task looks for missing or replaced reference outputs at this interval.
 RECHECK_S: Final = 10.0
-# A trial run counts as stalled after this long without progress. It gets little CPU time while its device serves
-# requests.
+# The recording of reference outputs (the trial run) counts as stalled after this long without progress. The limit is
+# long because the recording gets little CPU time while its device serves requests.
 TRIAL_STALL_S: Final = 900.0
 # A caller that waits for a trial run checks its progress at this interval.
 _POLL_S: Final = 0.25
@@ -60,10 +60,10 @@ class _LoadedQspec:
 
 
 class Expectations:
-    """Finds, fetches or records the reference outputs for probes (`admission.prober.ExpectationSource`).
+    """Finds, fetches or records a model's reference outputs (qspec), against which nodes are verified.
 
-    ``bring_qspec`` downloads a peer's qspec into the store. ``peers_trial`` returns the progress (0..1) of another
-    node's trial run, or None.
+    It implements `admission.prober.ExpectationSource`. ``bring_qspec`` downloads a peer's qspec into the store.
+    ``peers_trial`` returns the progress (0..1) of another node that is recording one, or None.
     """
 
     def __init__(
@@ -78,11 +78,12 @@ class Expectations:
         self._served = served
         self._bring_qspec = bring_qspec
         self._log = log
-        # One cached qspec suffices, because an instance serves one model at a time.
+        # Only one set of reference outputs is cached, because an instance serves one model at a time.
         self._known: _LoadedQspec | None = None
         self._peers_trial = peers_trial
         self._trial = TrialRun(store, served, log, self._publish_obstacle)
-        # This is a peer's latest trial run progress, and the time at which that value was first seen.
+        # This holds a peer's latest progress in recording the reference outputs, and the time at which that value was
+        # first seen.
         self._peer_progress: tuple[float | None, float] = (None, 0.0)
         self._digest = ""
         self._was_needed = trio.Event()
@@ -101,7 +102,8 @@ class Expectations:
         self._was_needed.set()
         known = self._known
         if known is None or known.file.digest != digest or await in_store_thread(known.file.is_replaced):
-            # The lock ensures that no caller sees the qspec as missing before the trial run has started.
+            # The lock stops a concurrent caller from reporting the reference outputs as missing before their recording
+            # has been started.
             async with self._finding:
                 try:
                     known = await self._find(digest)
@@ -120,7 +122,7 @@ class Expectations:
 
     @property
     def refusal(self) -> str:
-        """The reason why the model failed this node's trial run, or an empty string."""
+        """The reason why the model was rejected while this node recorded its reference outputs, or an empty string."""
         return self._trial.refusal
 
     @property
@@ -224,7 +226,7 @@ class Expectations:
         self._served.note_no_trial(obstacle[0].value if obstacle else "")
 
     def _peer_share(self) -> float | None:
-        """Return the progress of a peer's trial run; None if there is none, or if it has stalled."""
+        """Return a peer's progress (0..1) in recording the reference outputs, or None if none is recording or it has stalled."""
         share = self._peers_trial()
         now = trio.current_time()
         if share != self._peer_progress[0]:

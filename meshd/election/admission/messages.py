@@ -14,11 +14,11 @@ from meshd.inference.tolerance import COMPARED
 from meshd.links.codec import Digest, Payload, Size, TokenId, convert_untrusted
 from meshd.vocabulary import LayerRange
 
-# A probe contains at most this many prompts, including the warm-up prompt.
+# A correctness test (probe) contains at most this many prompts, including the warm-up prompt.
 PROMPTS_CAP: Final = 9
 # Each prompt of a probe has at most this many tokens.
 TOKENS_CAP: Final = 16
-# A spot check covers at most this many token positions.
+# A spot check, which recomputes the start of a real prompt on a second replica, covers at most this many tokens.
 ROWS_CAP: Final = 64
 # The hidden state of one token may be at most this large.
 _ROW_CAP_BYTES: Final = 1 << 18
@@ -37,7 +37,7 @@ class _OfEngine(Payload, frozen=True):
 
 
 class ProbeRequest(_OfEngine, frozen=True):
-    """A request to run an admission probe.
+    """Asks a node to run test prompts through its layers, so that the sender can verify the outputs.
 
     ``rows`` holds the concatenated inputs of all prompts, and ``lengths`` their token counts. The first prompt is a
     warm-up.
@@ -93,7 +93,10 @@ class ProbeAnswer(_OfEngine, frozen=True):
 
 
 class SpotRows(_OfEngine, frozen=True):
-    """A spot check request: the inputs to ``layers`` for the first ``n`` positions, to run without a session."""
+    """Asks a node to run the inputs of a prompt's first ``n`` tokens through ``layers``, without opening a session.
+
+    The sender compares the result with another replica's (a spot check).
+    """
 
     KIND = "probe.rows"
 

@@ -38,13 +38,17 @@ from meshd.vocabulary import NodeId, SessionId
 # Engine errors propagate, and Conflict is raised if the request names a different engine.
 
 _numbers: Final = count()
-_PROBE_TENANT: Final = "probes"  # Probes are a separate tenant, so that they do not queue behind a client's batches.
+# Correctness tests run under their own tenant name, so that they do not queue behind a client's embedding batches.
+_PROBE_TENANT: Final = "probes"
 
 Outcome = tuple[bytes, tuple[int, ...]]
 
 
 async def run_probe(engine: Engine, request: ProbeRequest, stepped: Callable[[], None] = lambda: None) -> ProbeAnswer:
-    """Run a probe on this node's own engine. ``stepped`` is called after each step of a prompt."""
+    """Run the test prompts of ``request`` on this node's engine, and return their outputs.
+
+    ``stepped`` is called after each prefill or decode step.
+    """
     check(engine, request)
     if engine.info.pools and isinstance(engine, Pooling):
         asks = [PoolInputs(probe_inputs(ids, COMPARED), _PROBE_TENANT, probing=True) for ids in request.prompts()[1:]]
@@ -168,13 +172,17 @@ class _ProbeRunner:
 
 # --- the server -------------------------------------------------------------------------------------------------------
 
-# At most this many probes, and as many spot checks, may be queued.
+# At most this many correctness tests from peers may be queued. Probes and spot checks are counted separately.
 MAX_WAITING: Final = 64
+# Serving a peer's correctness test may take this long in addition to its estimated compute time.
 PROBE_TIMEOUT_S: Final = 15.0
 
 
 class ProbeServer:
-    """Serves ``probe`` and ``probe.rows`` streams. ``engine`` returns the local engine, or None if it is not ready."""
+    """Runs the correctness tests (probes and spot checks) that peers send to this node.
+
+    ``engine`` returns the local engine, or None if it is not ready.
+    """
 
     def __init__(self, engine: Callable[[], Engine | None]) -> None:
         self._engine = engine

@@ -28,7 +28,7 @@ from meshd.vocabulary import NodeId
 _log = logging.getLogger(__name__)
 
 PROBE_TIMEOUT_S: Final = 4.0
-"""The base timeout for a probe's few small forward passes. Slower devices get more, based on their advertised speed."""
+"""A peer has this long to respond to a correctness test, plus the compute time estimated from its advertised speed."""
 
 # While this node has no model, the prober checks for one at this interval.
 _RETRY_S: Final = 1.0
@@ -74,7 +74,7 @@ class Prober:
         self.counters = {"probes_passed": 0, "probes_failed": 0, "probes_missed": 0, "quarantined": 0}
 
     def wake(self) -> None:
-        """Wake the prober: the room may have changed."""
+        """Check again which peers need to be tested, because the room's members may have changed."""
         self._wakeup.set()
 
     def quarantine(self, node: NodeId, reason: str) -> None:
@@ -154,7 +154,7 @@ class Prober:
             self._log_verdict("quarantine", subject, verdict.reason)
 
     async def _examine(self, subject: Subject, member: Member, expected: Expected) -> Judgement:
-        """Send a probe and evaluate the response. Raises MeshdError if there is no response."""
+        """Send test prompts to a peer, and compare its outputs with the reference. Raises MeshdError if it does not respond."""
         dtype, limit_s = member.advert.offer.dtype, _limit_s(member)
         cases = await trio.to_thread.run_sync(expected.cases, subject.layers, dtype, self._rng)
         limit_s += sum(len(case.rows) for case in cases) // _SLOW_BYTES_PER_S
@@ -200,7 +200,7 @@ class Prober:
 
 
 def request_for(subject: Subject, cases: list[Case]) -> ProbeRequest:
-    """Build the probe request for ``cases``."""
+    """Build the message that asks the engine ``subject`` to run the test prompts in ``cases``."""
     return ProbeRequest(
         subject.digest,
         subject.generation,

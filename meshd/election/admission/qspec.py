@@ -43,7 +43,8 @@ from meshd.vocabulary import LayerRange
 # A greedy token is checked only if the top two reference logits differ by more than this.
 MIN_LOGIT_MARGIN: Final = 1.0
 EXACT: Final = "hash"  # This is the synthetic test model's dtype. Its outputs are hashes, which must match exactly.
-_PASSES_PER_PROBE: Final = 20  # A probe takes this many forward passes on a device that does not batch the prompts.
+# A correctness test (probe) takes this many forward passes on a device that does not batch the test prompts.
+_PASSES_PER_PROBE: Final = 20
 # The compute time allowed for a probe is capped at this value, however slow a node claims to be.
 _MAX_COMPUTE_S: Final = 240.0
 
@@ -264,7 +265,9 @@ def _floats(body: bytes) -> array[float]:
 # Each `Case` comes from a recorded qspec, or is computed for the synthetic test model. Input rows are in the stage's
 # dtype. The caller supplies the qspec's content. These calls block for milliseconds, so run them in a thread.
 
-_HASH_MARGIN: Final = 8.0  # The synthetic test model has no near ties, so its logit margin is always decisive.
+# The synthetic test model reports this gap between its top two logits. It has no near ties, so the value is large
+# enough for its greedy tokens always to be checked.
+_HASH_MARGIN: Final = 8.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,7 +292,7 @@ class Expected(Protocol):
     def cases(self, layers: LayerRange, dtype: str, rng: Random, count: int = PROMPTS) -> list[Case]:
         """Return random test cases, of which the first is a warm-up.
 
-        Raises BadTensor if the dtype cannot be probed, or ModelRefused if the qspec cannot be read.
+        Raises BadTensor if the dtype cannot be tested, or ModelRefused if the file of reference outputs cannot be read.
         """
         ...
 

@@ -36,7 +36,8 @@ from meshd.vocabulary import Q8, LayerRange, NodeId
 
 # Obtaining the reference outputs (qspec) may take this long, because they may have to be fetched from a peer.
 QSPEC_TIMEOUT_S: Final = 15.0
-STEP_TIMEOUT_S: Final = 60.0  # Each step gets this timeout, plus the estimated compute time of the whole probe.
+# Each forward pass of the self-check may take this long, plus the estimated compute time of the whole check.
+STEP_TIMEOUT_S: Final = 60.0
 # A deferred self-check is retried at this interval while the engine is full or the reference outputs are missing.
 RETRY_S: Final = 10.0
 _MAX_QUEUED_CHECKS: Final = 8
@@ -163,7 +164,8 @@ class VerifyingLoader:
                 return ""
             if not may_wait:
                 break
-            # If a trial run ends without a result, this node or another may start the next one.
+            # Wait for the reference outputs to be recorded. If a recording ends without a result, this node or a peer
+            # may start another, so the loop waits again.
             may_wait = await trial.await_trial(partial(progress, "proving"))
             expected = await self._expected(info.spec.digest)
         if isinstance(expected, str):

@@ -49,7 +49,8 @@ class AdmissionService:
     ) -> None:
         node_id = roster.self_id
         self._node_id, self._enabled, self._log, self._served = node_id, enabled, log, served
-        self._rng = random.SystemRandom()  # The choice of prompts must be unpredictable.
+        # Test prompts are chosen unpredictably, so that a node cannot pass by memorising outputs.
+        self._rng = random.SystemRandom()
         self._roster = roster
         self._has_model = trio.Event()
         self._was_on_trial = False
@@ -138,7 +139,7 @@ class AdmissionService:
         self._expectations.forget()
 
     def proving(self, load: Loader) -> VerifyingLoader:
-        """Wrap ``load`` so that each engine must pass the self-check."""
+        """Wrap ``load`` so that each new engine is checked against the model's reference outputs."""
         folder = self._served.local.folder if self._served.local else None
         return VerifyingLoader(
             load,

@@ -90,7 +90,7 @@ class SpotChecker:
             try:
                 await self._check(ids, route)
             except MeshdError:
-                continue  # Gossip and routing handle unreachable nodes.
+                continue  # Skip this check. Unreachable nodes are dealt with by the failure detector and by routing.
             except Exception:  # noqa: BLE001  # A failed check must not crash the node.
                 _log.exception("a spot check failed")
 
@@ -131,7 +131,11 @@ class SpotChecker:
         return [m for m in directory.replicas(hop.layers, member.advert.offer.digest) if m.node_id != hop.node_id]
 
     def _agree(self, hop: Hop, rows: list[bytes], n: int) -> int | None:
-        """Return the index of the outlier among three results, or 1 if two results differ. Otherwise return None."""
+        """Compare the hidden states in ``rows`` from two or three replicas.
+
+        For two replicas, returns 1 if they differ. For three, returns the index of the one that differs from the other
+        two. Otherwise returns None.
+        """
         member = self._directory().get(hop.node_id)
         engine = self._engine()
         if member is None:

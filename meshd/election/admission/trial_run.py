@@ -29,11 +29,12 @@ from meshd.system.job_lines import JobLine
 from meshd.system.jobs import JobResult, run_job
 from meshd.system.python import module_command
 
-# These are the delays after consecutive attempts. The last value applies to all further attempts.
+# Successive attempts to record the reference outputs are separated by these delays. The last value applies to all
+# further attempts.
 PAUSES_S: Final = (5.0, 30.0, 60.0, 120.0, 300.0)
-# The delay is capped at this value if the disk was full, because such an attempt fails early.
+# If the disk was full, the retry delay is capped at this value, because such an attempt fails quickly and costs little.
 DISK_FULL_PAUSE_S: Final = 20.0
-# The recorder's required priority is checked at this interval.
+# The node checks at this interval whether the recording process should run at a different CPU priority.
 _POLL_S: Final = 0.25
 
 
@@ -85,7 +86,7 @@ class TrialRun:
 
     @property
     def refusal(self) -> str:
-        """The reason why the model itself failed the trial run, or an empty string."""
+        """The reason why the model itself was rejected while its reference outputs were being recorded, or ""."""
         return self._candidate.refusal if self._candidate else ""
 
     @property
@@ -128,7 +129,8 @@ class TrialRun:
             try:
                 with self._scope:
                     await self._attempt(candidate)
-                    # The trial run stays advertised during the first retry, so peers keep waiting.
+                    # Make the first retry while the recording is still advertised, so that peers keep waiting instead
+                    # of starting their own.
                     if candidate.failure and candidate.attempts == 1:
                         await trio.sleep_until(candidate.retry_at)
                         await self._attempt(candidate)
@@ -148,7 +150,7 @@ class TrialRun:
             await in_store_thread(trial_verdict.save, candidate.model.path, candidate.stamp, candidate.refusal)
 
     async def _attempt(self, candidate: _Candidate) -> None:
-        """Run the recorder once, and note the outcome in ``candidate``."""
+        """Make one attempt to record the model's reference outputs, and store the outcome in ``candidate``."""
         if not candidate.attempts:
             self._log(f"no node has current reference outputs (qspec) for {candidate.model.name}: its trial run begins")
         try:
@@ -182,7 +184,7 @@ class TrialRun:
             candidate.failure = error
 
     async def _record(self, model: StoredModel) -> None:
-        """Run the recorder, resuming from the temporary file of any interrupted run. Raises MeshdError."""
+        """Record the reference outputs in a child process, resuming any interrupted recording. Raises MeshdError."""
         holding = contextlib.ExitStack()
         try:
             draft = await trio.to_thread.run_sync(holding.enter_context, self._store.qspec_draft(model.manifest.spec))

@@ -55,7 +55,11 @@ def holders_of(route: Route, directory: Directory) -> tuple[StateHolder, ...]:
 
 @dataclass(frozen=True, slots=True)
 class PastPrompt:
-    """The prefilled token ``ids`` of a finished request. ``breaks`` is copied from its `PrefixMatch`."""
+    """A finished request's prompt, with its prefilled token ``ids`` and the stages that cached them.
+
+    ``breaks`` counts the consecutive prompts up to this one that defeated the prefix cache by changing their beginning
+    (see `PrefixMatch`).
+    """
 
     tenant: str
     ids: bytes
@@ -118,8 +122,8 @@ class PromptHistory:
         best, most = max(own, key=lambda pair: pair[1])
         breaks = 0
         if best.parts_at(most):
-            # Check several prompts, because a timestamp in an older one may happen to match more digits than in the
-            # latest.
+            # Compare with several earlier prompts, not only the best match. If an app puts a timestamp in its prompt,
+            # an older prompt may happen to share more of its digits than the latest one does.
             suspects = [past for past, same in own if same > most - _MATCH_TOLERANCE_TOKENS][:_MAX_PROMPTS_COMPARED]
             breaks = next((past.breaks + 1 for past in suspects if _repeats(ids, past.ids, most)), 0)
         return (

@@ -14,14 +14,16 @@ from meshd.models.sizes.kv_budget import RecurrentSpec, WindowedSpec
 from meshd.vocabulary import ModelSpec
 
 _DOUBLING_WIDTHS: Final = 4  # On a CPU, a token's cost doubles at a position of about this many times the hidden size.
-_PRIOR_WEIGHT: Final = 1500**3 / 12  # The prior slope has the same weight as 1,500 measured tokens.
+# A line is fitted to the prefill time per token against its position. In that fit, the slope predicted from the model's
+# architecture has the same weight as 1,500 measured tokens.
+_PRIOR_WEIGHT: Final = 1500**3 / 12
 # A prefill counts as stalled once a chunk has taken this many times its expected duration, and at least `_OVERDUE_S`.
 _OVERDUE_CHUNKS: Final = 4
 _OVERDUE_S: Final = 10.0
 
 
 def slowing_of(spec: ModelSpec) -> float:
-    """Return the expected extra cost per position, as a fraction of the first token's cost."""
+    """Return how much each preceding token adds to a token's prefill time, as a fraction of the first token's time."""
     if spec.dtype == "hash":
         return 0.0
     attending = spec.num_layers
@@ -33,7 +35,11 @@ def slowing_of(spec: ModelSpec) -> float:
 
 
 class PrefillPace:
-    """Tracks the speed of a prefill that starts at position ``read``. ``slowing`` is the result of `slowing_of`."""
+    """Estimates the remaining time of a prefill from the speed of its completed chunks.
+
+    ``read`` is the token position at which the prefill starts. ``slowing`` is the expected growth of the cost per
+    token, from `slowing_of`.
+    """
 
     def __init__(self, read: int, now: float, *, slowing: float) -> None:
         self._read = read

@@ -22,14 +22,19 @@ from meshd.status.documents import ReadingRow, ReadPrompt, to_json
 from meshd.status.prompts import describe_finished_prefill, describe_prefill_progress
 from meshd.vocabulary import ModelSpec, SessionId
 
+# The progress of a prefill is first logged after it has run for this long.
 FIRST_PROGRESS_LOG_S: Final = 2.0
 PROGRESS_LOG_INTERVAL_S: Final = 20.0
-# A warning is logged after this many consecutive prompts have changed their prefix. Fewer may just be a user's edits.
+# A warning about prefix cache misses is logged after this many consecutive prompts have changed their beginning. Fewer
+# changes may just be a user's edits.
 PREFIX_BREAKS_BEFORE_WARNING: Final = 3
 
 
 class PromptWatch:
-    """Watches the requests of one model, whose prefix cache keeps a prompt for ``keep_s``."""
+    """Reports the prefill progress and prefix cache misses of one model's requests.
+
+    ``keep_s`` is the time for which the prefix cache keeps a prompt.
+    """
 
     def __init__(self, spec: ModelSpec, roster: Roster, log: EventLog, board: PromptBoard, *, keep_s: float) -> None:
         self.spec = spec
@@ -56,7 +61,8 @@ class _WatchedRequest:
         self._read: ReadPrompt | None = None  # This is set when the first token arrives.
         self._tokens = 0
         self._finished = False
-        # A resumed request is excluded, because it repeats its prompt.
+        # Cache misses are explained only for long prompts. A resumed request is excluded, because it repeats an earlier
+        # prompt.
         self._is_long = len(request.prompt) >= thresholds.EXPLAIN_TOKENS and not request.forced
         self._ids = b""  # Token ids are kept only if the prompt is compared with the history.
         self._like: PrefixMatch | None = None
@@ -113,7 +119,7 @@ class _WatchedRequest:
         return (row,)
 
     def _end_prefill(self, cached: int) -> ReadPrompt:
-        """Record on the board that the prefill has finished, and return its summary."""
+        """Record in the node's status that the prefill has finished, and return its summary."""
         watch = self._watch
         like = self._like
         progress = self._progress

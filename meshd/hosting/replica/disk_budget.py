@@ -30,8 +30,8 @@ from meshd.vocabulary import MB, LayerRange, NodeId
 # The disk budget is measured only once in this many polls of the model's folder, because on a small disk each
 # measurement reads every file's header.
 POLLS_PER_MEASUREMENT: Final = 5
-# A node with a full or read-only disk is restricted to the layers that it already stores for this long. By then a peer
-# may store those layers too.
+# After a load fails on a full or read-only disk, the node may load only the layers that it already stores for this
+# long. By then a peer may have copied them, so that they can be deleted to free space.
 CONFINED_S: Final = 300.0
 
 
@@ -96,7 +96,10 @@ class DiskBudget:
         return Reason(ReasonCode.DEVICE_TOO_SMALL, text)
 
     async def measure(self) -> None:
-        """Measure the budget again. Free space fluctuates, so small gains are advertised only once they accumulate."""
+        """Measure how much of the model fits on the disk, and report any change.
+
+        Free space fluctuates, so small increases are ignored until they add up.
+        """
         if self._local.folder is None:
             return
         with suppress(MeshdError):  # Damaged files are repaired elsewhere, and the next load reports other errors.

@@ -59,7 +59,8 @@ log = logging.getLogger(__name__)
 
 # The node drafts for at most this many concurrent requests from other entry nodes.
 MAX_REMOTE_DRAFT_STREAMS: Final = 32
-# A node without layers, or without its own draft model, unloads the draft model this long after the last request.
+# The draft model is unloaded after this long without a request if the node holds no layers of the target model, or if
+# it loaded the draft model only for a peer.
 KEEP_ALIVE_S: Final = 300.0
 # The service checks the draft model's health and memory, or looks for a pause between requests, at this interval.
 POLL_S: Final = 0.5
@@ -72,7 +73,7 @@ MAX_BACKOFF_S: Final = 120.0
 _PAUSE_BYTES_PER_S: Final = 2 * MB
 # The draft and target vocabularies may differ by this many tokens, because models of one family pad them differently.
 _MAX_VOCAB_DIFFERENCE: Final = 128
-# A lower acceptance rate triggers a warning, after `_MIN_DRAFT_SAMPLES` draft tokens.
+# A warning is shown if the draft model's acceptance rate is below this value after `_MIN_DRAFT_SAMPLES` draft tokens.
 _MIN_ACCEPTANCE_RATE: Final = 0.1
 _MIN_DRAFT_SAMPLES: Final = 50
 
@@ -101,7 +102,8 @@ class DraftService:
         self._invited_to = ""  # This is the draft model that a peer requested, if this node has none of its own.
         self._first_invited = trio.Event()
         self._loaded: LocalDrafter | None = None
-        # This is set if a local or remote draft model may be available.
+        # This holds the draft model's acceptance statistics and the peers that can run it. It is None if no draft model
+        # is expected to be available.
         self._guesses: tuple[DraftModel, DraftPeers] | None = None
         self._nursery: trio.Nursery | None = None  # This is set while `run` is active.
         self._asked_at = trio.current_time()
@@ -110,7 +112,7 @@ class DraftService:
         self._awaits_pause = False
         self._off_gpu = ""  # This holds a warning while the draft model cannot use its GPU.
         self._host: WorkerEngine | None = None  # This is the engine whose process most recently hosted the draft model.
-        # The delay before the next load grows until a loaded model has produced draft tokens.
+        # The delay between attempts to load the draft model doubles until a loaded model has produced draft tokens.
         self._pause_s = INITIAL_BACKOFF_S
         self._wakeup = Wakeup()  # This fires when `_wanted` may have changed, and when a load finishes.
         self._routes_changed = Wakeup()
@@ -224,7 +226,8 @@ class DraftService:
             has_idle_time = serving.placement.gpus or len(self._roster.directory.holders(large.spec.digest)) > 1
             kernels = self._served.engine.info.kernels if self._served.engine else ""
             if (has_idle_time or helps_on_shared_processor(large.spec.name, kernels)) and not self._wanted:
-                with suppress(MeshdError):  # The target model already reports an unreadable store.
+                # An unreadable store is ignored here, because the target model's services report it.
+                with suppress(MeshdError):
                     found = await in_store_thread(model.stored_sibling, sibling, self._store)
                     self._name = found.name if found and not self._wanted else ""
                 self._wakeup.set()

@@ -27,6 +27,7 @@ from meshd.inference.supervisor import Loader
 from meshd.models.sizes.offload import OOM_BACKOFF_FACTOR, GpuLimit
 from meshd.vocabulary import LayerRange
 
+# A GPU is no longer used if its engine crashes or hangs twice within this time.
 REPEATED_FAILURE_WINDOW_S: Final = 600.0
 MAX_OOM_RETRIES: Final = 4
 _LOG: Final = logging.getLogger("meshd")

@@ -15,10 +15,12 @@ from meshd.election.service import LastRange
 from meshd.system.state_folder import write_whole
 from meshd.vocabulary import LayerRange
 
+# This file in the state folder records the layers that the node last held of each model.
 RANGE_FILE: Final = "range.json"
 # The file remembers the layer ranges of at most this many models.
 _MAX_MODELS: Final = 64
-_WRITE_LOCK: Final = threading.Lock()  # Each model's election writes the file from its own thread.
+# The lock is needed because each model saves its layer range to the same file from its own thread.
+_WRITE_LOCK: Final = threading.Lock()
 
 
 def read_last_range(state: Path, digest: str) -> LastRange | None:

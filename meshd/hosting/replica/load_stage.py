@@ -84,7 +84,10 @@ class Weights:
             await self._from_source(served, layers, lacking, error)
 
     async def later_sidecar(self, served: LocalModel, sidecar: Sidecar) -> SidecarRecord | None:
-        """Return the record of a sidecar file that was added, here or on a peer, after the model was stored, or None."""
+        """Look for an auxiliary file, such as a draft head, that was added to the model after it was stored.
+
+        Returns the file's record from the local manifest or from a peer, or None.
+        """
         folder = served.folder
         if folder is None:
             return None
@@ -140,14 +143,16 @@ def _lacking(folder: Path, layers: LayerRange) -> ModelRefused | None:
 
 # --- the loader -------------------------------------------------------------------------------------------------------
 
-# An engine is given at most this many boundaries inside its layer range at which a route may enter or leave.
+# A route may start or stop in the middle of an engine's layer range. The engine is prepared for at most this many such
+# boundaries.
 MAX_INNER_BOUNDARIES: Final = 3
 # Layer ranges of at least this size start loading while they are still downloading. A smaller range is stored in one
 # piece and loads too quickly to gain from the overlap.
 MIN_LOAD_AHEAD_BYTES: Final = 1024 * MB
 # The progress of a load is logged at this interval.
 PROGRESS_S: Final = 5.0
-# A draft head must leave memory for this many tokens of context, unless --context sets the number.
+# The model's MTP draft head is loaded only if it leaves KV memory for this many tokens, or for ``--context`` tokens if
+# that is set.
 MIN_CONTEXT_WITH_DRAFT_HEAD: Final = 32_768
 _NOT_ON_THE_GPU: Final = "layers that run from the disk are computed by the CPU, and not by this node's GPU"
 
@@ -283,7 +288,8 @@ class StageLoader:
     def _options(self, layers: LayerRange, kv_bytes: int) -> WorkerOptions:
         config, spec = self._config, self._local.spec
         return WorkerOptions(
-            dtype=spec.dtype,  # The digest fixes the dtype, overriding the node's and the model's configuration.
+            # Use the dtype that the model's digest implies, whatever the node's settings or the model's config say.
+            dtype=spec.dtype,
             threads=config.threads or 0,
             cores=self._placement.cores,
             deterministic=config.deterministic,
@@ -355,7 +361,11 @@ class StageLoader:
             raise
 
     async def _draft_head(self, layers: LayerRange, progress: Callable[[float], None]) -> tuple[int, tuple[str, ...]]:
-        """Fetch the model's draft head if ``layers`` use it. Returns `WorkerConfig.draft_head_leaves`, and warnings."""
+        """Fetch the model's MTP draft head if the stage with ``layers`` would use it.
+
+        Returns the context length in tokens for which the head must leave memory (0 if the head is not used), and any
+        warnings.
+        """
         served, spec = self._local, self._local.spec
         is_published = bool(served.quantisation and head_repository(spec.name))
         if not (served.draft_head or is_published) or layers.end < spec.num_layers or self._config.draft != "auto":

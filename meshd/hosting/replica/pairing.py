@@ -37,7 +37,7 @@ _Engine = tuple[NodeId, int, int]  # A peer's engine is identified by node id, e
 
 
 class PairRequest(Packed, frozen=True):
-    """A request for a replica to become this node's partner. The response is `PartnerPort`."""
+    """Asks a replica to share this node's matrix multiplications (tensor parallelism). The reply is `PartnerPort`."""
 
     KIND = "pair.request"
 
@@ -117,7 +117,7 @@ class PairingService:
         stream.cancel()
 
     async def run(self) -> None:
-        """Find and keep a partner, until cancelled."""
+        """Keep this node's engine paired with a peer's for tensor parallelism, until cancelled."""
         while self._config.tensor_parallel:
             found, now = partners(self._roster.directory), trio.current_time()
             self._refused = {key: self._refused[key] for m, _ in found if (key := _engine_of(m)) in self._refused}

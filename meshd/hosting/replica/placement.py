@@ -36,7 +36,8 @@ from meshd.vocabulary import MB, Capability, GpuMemory, ModelSpec
 
 # An integrated GPU must beat the CPU by this factor to justify losing bit-exact output.
 MIN_INTEGRATED_GPU_SPEEDUP: Final = 1.5
-# An integrated GPU needs no speedup if it adds more than this much memory that the CPU cannot use.
+# An integrated GPU is used even if it is no faster than the CPU, provided that it adds more than this much memory that
+# the CPU cannot use.
 _LARGE_INTEGRATED_GPU_MB: Final = 8192
 # Efficiency cores are used only if they speed up the benchmark by this factor. The margin is needed because a real
 # model's threads synchronise more often than the benchmark's.
@@ -102,7 +103,9 @@ def cpu_placement(config: Config, engine: str = "") -> Placement:
         return Placement(config.capacity_mb)
     possible = [kind for kind in ENGINES.values() if kind.installed] or list(ENGINES.values())
     runtime_mb = ENGINES[engine].runtime_mb if engine in ENGINES else min(kind.runtime_mb for kind in possible)
-    offer = memory_offer(HEAD_START.held_bytes)  # Memory held by pre-started processes counts as part of the runtime.
+    # Processes that were started early to speed up loading count as runtime overhead, so their memory is added back
+    # here.
+    offer = memory_offer(HEAD_START.held_bytes)
     return Placement(measured_capacity_mb(offer.ram / MB, runtime_mb), offer=offer)
 
 
@@ -185,7 +188,7 @@ async def expected_gpu_mb(config: Config, kind: EngineKind) -> int:
     if not (is_automatic and kind.may_have_gpus()):
         return 0
     try:
-        # The list is not cached, because the first model may arrive much later.
+        # Do not cache this list of GPUs, because their free memory may change before the first model arrives.
         listed = await listed_by(str(kind.gpus))
     except EngineFailed:  # `place` reports this error later.
         return 0
@@ -341,9 +344,10 @@ def _needed_mb(config: Config, spec: ModelSpec) -> int:
 
 
 async def _before_loading(module: str) -> list[device.Gpu]:
-    """Return the cached list of GPUs from before this node loaded a model.
+    """Return the GPUs with the free memory that they had before this node loaded any model.
 
-    A later list would not count the memory of this node's models as free, though they can be evicted.
+    The first result is cached. A later query would show the memory of this node's own models as used, although those
+    models can be evicted.
     """
     if not _first_listed.get(module):
         _first_listed[module] = await listed_by(module)
@@ -400,7 +404,8 @@ async def _timed(module: str, name: str, threads: int, config: Config, folder: P
     speed = await trio.to_thread.run_sync(checks.result_of, check) if checks else None
     if not speed:
         if name == PROCESSOR:
-            await HEAD_START.dismiss()  # Pre-started processes would distort the benchmark.
+            # Stop the processes that were started early to speed up loading, because they would distort the benchmark.
+            await HEAD_START.dismiss()
         limit = [] if name == PROCESSOR or config.gpu_mb is None else [str(config.gpu_mb)]
         printed, _ = await _run(module_command(module, name, str(threads), *limit), TRIAL_S)
         speed = max(round(float(printed.rpartition("mb_per_s=")[2].split()[0])), 1)

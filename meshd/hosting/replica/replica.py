@@ -43,7 +43,8 @@ from meshd.vocabulary import Capability, LayerRange
 # memory, and must not block the load.
 _RESIZE_TIMEOUT_S: Final = 10.0
 _MEMORY_RETURN_DELAY_S: Final = 2.0  # The engines regain a draft model's memory within this time after it is unloaded.
-# Draft models cannot borrow a conversation's memory for this long, because another turn may follow.
+# KV cache memory that is reserved for a conversation's failover stays unavailable to draft models for this long,
+# because another turn may follow.
 KV_RESERVATION_S: Final = 3600.0
 _LOG: Final = logging.getLogger(__name__)
 
@@ -78,9 +79,10 @@ class NodeMemory:
 
     @contextlib.contextmanager
     def lent(self, size_bytes: int) -> Iterator[None]:
-        """Lend ``size_bytes`` of KV cache memory to a draft model for this block.
+        """Shrink the KV caches by ``size_bytes`` for the duration of the block, to make space for a draft model.
 
-        The loan never blocks layers, since the draft model is unloaded when `left_bytes` falls below 0.
+        This never prevents layers from loading, because the draft model is unloaded as soon as the node runs short of
+        memory.
         """
         self._lent_bytes += size_bytes
         try:
@@ -92,9 +94,9 @@ class NodeMemory:
             self.divide()
 
     def reclaim(self, replica: Replica, kv_bytes: int) -> bool:
-        """Reserve ``kv_bytes`` of KV cache for a conversation, so that draft models cannot borrow them.
+        """Reserve ``kv_bytes`` of KV cache memory for a conversation, so that draft models cannot use it.
 
-        Return whether a draft model's memory is about to come back.
+        Returns whether the KV cache is about to grow, because a draft model has just been unloaded or now has to be.
         """
         now = trio.current_time()
         self._claims[replica, kv_bytes] = now + KV_RESERVATION_S
@@ -188,10 +190,10 @@ class NodeMemory:
 
 
 class Replica:
-    """This node's part of one model: its election and the engines that it loads.
+    """Manages this node's layers of one model: it negotiates the layer range with peers and runs the engines.
 
-    The current engine and layer claim are published in ``served``. ``busy`` returns whether requests are using the
-    layers.
+    The current engine, and any range that the node is about to load, are published in ``served``. ``busy`` returns
+    whether requests are using the layers.
     """
 
     def __init__(
@@ -216,10 +218,13 @@ class Replica:
         self.election: ElectionService | None = None  # `run` sets `election` and `supervisor`.
         self.supervisor: EngineSupervisor | None = None
         self._last = read_last_range(config.state, local.spec.digest)
-        self._layout = EMPTY  # The layout is needed only in a room with several models.
+        # This records which models occupy each node's memory. It is needed only in a room with several models.
+        self._layout = EMPTY
         self._disk = disk
         self._asked = False
-        self._speeds = 0.0, 0.0  # The next plan partitions layers by these timings from the last engine.
+        # The last engine's milliseconds per layer, for 1 and for 64 tokens, are kept so that the next plan can balance
+        # the layers.
+        self._speeds = 0.0, 0.0
         self.kv = ModelKv(local.spec, served)
         self._progress = LoadingLog(log)
 
@@ -239,7 +244,11 @@ class Replica:
 
     @property
     def capability(self) -> Capability:
-        """The capability to advertise. It shows no memory while `is_aside` is true, so that no plan relies on this node."""
+        """The device, memory and speed that this node advertises for the model.
+
+        While the device is remote and takes no layers, it advertises no memory, so that peers do not plan any layers
+        for it.
+        """
         if self.is_aside:
             return Capability(self.placement.device)
         row_ms, block_ms = self._speeds
@@ -284,7 +293,10 @@ class Replica:
 
     @property
     def may_pull(self) -> bool:
-        """Whether missing weights may come from the model's source. A request alone never starts a download."""
+        """Whether missing weights may be downloaded from the model's source.
+
+        They may not if the load was triggered only by an inference request rather than by an operator.
+        """
         return self._asked or not (self.election is not None and self.election.requested)
 
     def movable(self, now: float) -> bool:
@@ -294,7 +306,10 @@ class Replica:
         return self._elector.held is not None or now >= self._elector.retry_at
 
     def see(self, layout: Layout, *, asked: bool) -> None:
-        """Store the room's current layout for the election. ``asked`` means that an operator has just requested this model."""
+        """Store which models occupy each node's memory, as input for choosing this node's layers.
+
+        ``asked`` means that an operator has just requested this model.
+        """
         self._layout, self._asked = layout, asked
 
     def move(self, placement: Placement) -> None:
@@ -367,7 +382,7 @@ class Replica:
 
     def _surroundings(self, settings: ElectionSettings) -> Surroundings:
         is_unneeded = self._config.layers is None and stands_aside(self._roster.directory, self.footprint, settings)
-        # The saved range survives a restart or an engine crash.
+        # Use the layer range that was saved to disk, because it is still known after a restart or an engine crash.
         last = self.election.last if self.election else self._last
         has_whole_model = last is not None and last.loaded and last.layers == self.footprint.spec.whole
         return Surroundings(

@@ -170,7 +170,7 @@ class ServingService:
 
     @property
     def warnings(self) -> list[str]:
-        """Warnings that explain why this node does not keep fallback layers on disk (a spare) that the room needs."""
+        """Warnings that explain why this node keeps no on-disk fallback for layers that have only one replica."""
         return self._spares.warnings if self._spares else []
 
     def recheck_engine(self) -> None:
@@ -197,7 +197,8 @@ class ServingService:
         """Serve the model until cancelled. Raises DoesNotFit for a pinned range, and UsageError for a missing GPU."""
         async with trio.open_nursery() as nursery:
             served = self._local
-            placing = partial(place, self._config, served, self.placement)  # `self.placement` is still the CPU here.
+            # At this point `self.placement` is still the CPU-only placement, which `place` takes as its baseline.
+            placing = partial(place, self._config, served, self.placement)
             self.placement = await placing()
             await self._disk.measure()
             with suppress(MeshdError):  # The next load reports any store failure.
@@ -227,7 +228,7 @@ class ServingService:
         """Start the tokenizer. Return False if the attempt should be retried, and True on success or permanent failure."""
         try:
             await self.integrity.check_small_files()
-        except MeshdError as error:  # A peer with valid files may join later.
+        except MeshdError as error:  # Retry later, because a peer with undamaged files may join.
             self._failed(error)
             return False
         try:
@@ -327,7 +328,8 @@ class ServingService:
         await self._text_tried.wait()
         self._log.emit("failed", level="warning", reason=self.lacking)
         await self._engines_changed.until(lambda: not self.lacking)
-        if self.served.text is None:  # Some vocabularies can be read only by the engine.
+        # Try the tokenizer again, because some vocabularies can be read only by the engine that was just installed.
+        if self.served.text is None:
             nursery.start_soon(self._keep_starting_text, nursery, served)
 
     async def _load(

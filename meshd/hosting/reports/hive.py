@@ -37,9 +37,10 @@ class Hive:
     missing: tuple[LayerRange, ...]
     idle: bool = False  # The model was unloaded deliberately, and a request will load it.
     on_demand: bool = False  # At least one node can load the model on demand.
-    task: str = ""  # `Offer.task` lists the values.
+    task: str = ""  # This names the model's task, such as embedding, and is empty for a chat model (see `Offer.task`).
     sees: bool = False  # At least one node can encode images for the model.
-    spares: tuple[Member, ...] = ()  # Each spare is represented as a member (see `Member.spares`).
+    # Each range of fallback layers that can run from a node's disk is represented as a member (see `Member.spares`).
+    spares: tuple[Member, ...] = ()
 
     @property
     def whole(self) -> bool:
@@ -57,9 +58,9 @@ class Hive:
         return min(counts(filter(None, spares), layers.end)[layers.start :])
 
     def slowdowns(self) -> dict[NodeId, float | None]:
-        """Return the decode slowdown factor if a node failed, for each node whose layers have no other replica.
+        """Return how many times slower decoding would be if a node failed, for each node with unreplicated layers.
 
-        None means that the model would become unavailable.
+        A value of None means that the model would become unavailable.
         """
         now_ms = self._token_ms() if self.answers else None
         if now_ms is None:
@@ -129,9 +130,9 @@ def room_digest(directory: Directory, spec: ModelSpec | None) -> str:
 
 
 def view_of(models: Sequence[HostedModel], digest: str = "") -> View:
-    """Return the directory, facts and spec of this node's model with that digest, else of its first model.
+    """Return the member directory, node status and spec of this node's model ``digest``, or else of its first model.
 
-    Only a model's own directory has the admission verdicts for it.
+    Each model has its own directory, because peers are verified separately for each model.
     """
     model = next((each for each in models if (spec := each.spec()) and spec.digest == digest), models[0])
     return model.directory(), model.facts(), model.spec()

@@ -30,8 +30,9 @@ def spares(directory: Directory, hive: Hive) -> Iterator[SpareReport]:
     for member in present_members(directory.focused(hive.digest)):
         offer = member.advert.offer
         for spare in offer.spares if offer.digest == hive.digest else ():
-            # A node advertises its stored layers once the first piece arrives. A node that stores all of an oversized
-            # model never advertises them.
+            # Files count as missing only if the node advertises some stored layers, which it does once the first piece
+            # has arrived. A node that stores all of a model that is too large for the room advertises none, although it
+            # lacks no files.
             lacks_files = bool(offer.stored) and bool(missing(offer.stored, spare.layers))
             state = "ready" if spare.proven else "fetching" if lacks_files else "preparing"
             yield SpareReport(directory.label(member.node_id), spare.layers, state)
@@ -45,7 +46,7 @@ def no_spare(directory: Directory, hive: Hive) -> Iterator[NodeRemark]:
 
 
 def pending(directory: Directory, hive: Hive) -> Iterator[NodeRemark]:
-    """Yield the nodes whose layers will soon have a spare, each with the effect that its failure would have now."""
+    """Yield the nodes whose layers will soon have an on-disk fallback, each with the effect of its failing now."""
     for node in (node for node, slowdown in hive.slowdowns().items() if slowdown is None):
         others = [member.advert.offer for member in hive.holders if member.node_id != node]
         unwilling = [member.node_id for member in hive.holders if member.advert.offer.no_spare == NoSpare.SLOW]

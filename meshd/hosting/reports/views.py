@@ -45,6 +45,7 @@ from meshd.status.remote import open_port
 from meshd.status.trial_obstacles import trial_obstacles
 from meshd.vocabulary import MB, Advert, Demand, Endpoint, ModelSpec, NodeId, NodeStatus, Offer
 
+# A model's status shows this summary while its layers have not been assigned to nodes yet.
 _ASSIGNING_LAYERS_SUMMARY: Final = "loading: the devices are sharing its layers out"
 _ALWAYS_REPORTED_COUNTERS: Final = (
     "recoveries",

@@ -60,8 +60,8 @@ class FirstAnswers:
             answers_alone = member.advert.offer.trial is not None and len(layers) == hive.num_layers
             work: dict[Hashable, list[WaitPhase]] = {(member.node_id, hive.digest): of_load(stage)}
             if trial is not None and not answers_alone:
-                # The node has loaded its layers, and is waiting for the trial run's reference outputs in order to
-                # verify them.
+                # The node has loaded its layers, but cannot verify them until the model's reference outputs have been
+                # recorded. Only that recording and the verification remain.
                 if stage.name == "proving":
                     work.clear()
                 work[hive.digest] = [WaitPhase(TRIAL_RUN, size_bytes, trial), WaitPhase("proving", stage.size_bytes)]

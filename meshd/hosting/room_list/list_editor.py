@@ -57,8 +57,8 @@ class Addition:
     """A job that adds a model to the model list. Once ``done`` is set, it has a ``model`` or an ``error``."""
 
     state: PullState
-    ask: bool  # The room should also load the model.
-    update: bool = False  # Check the model's source for a newer version.
+    ask: bool  # If this is True, the room loads the model now instead of on its first request.
+    update: bool = False  # If this is True, the model's source is checked for a newer version.
     from_disk: bool = False  # Layers that do not fit in memory may run from disk (see `ListRecord`).
     kv_type: str = ""  # An empty string leaves the KV type unchanged.
     typed: str = ""  # This is the name as the user typed it.
@@ -185,7 +185,7 @@ class ListEditor:
         return addition
 
     def forget(self, addition: Addition) -> None:
-        """Cancel a running addition, or discard a failed one."""
+        """Cancel a running job that adds a model, or discard a failed one."""
         addition.scope.cancel()
         if self._additions.get(addition.state.name) is addition:
             del self._additions[addition.state.name]
@@ -352,7 +352,8 @@ class ListEditor:
         """
         await self._hosting.poll_store()
         if delete:
-            # Synchronise first, because a deletion applies only to the members that this node knows.
+            # Exchange the model list with peers first, because a deletion applies only to the members that this node
+            # knows about.
             await self._list.publish()
         known = self._removable(delete=delete)
         candidates = [*known, *(slot.name for slot in self._hosts.shown()), *self._additions]
@@ -409,7 +410,8 @@ class ListEditor:
         records = self._list.table.records()
         if not delete:
             return {each.model.name: each.model for each in records if each.listed}
-        # Devices keep their layers of a model that has left the list, even if none has all of it any more.
+        # A model that was removed from the list can still be deleted, because devices keep their layers of it even if
+        # none has the whole model.
         return {each.model.name: each.model for each in records if each.listing is Listing.UNLISTED} | self.known()
 
     async def _exact_names(self, typed: str, known: Mapping[str, ListEntry], candidates: Sequence[str]) -> list[str]:

@@ -30,6 +30,7 @@ from meshd.status.documents import HiveDocument
 from meshd.status.model import NO_REASON, ListedFacts, ModelState, Reason, judge_listed
 from meshd.vocabulary import MAX_MODELS, LayerRange
 
+# This error is shown if a model may run partly from disk, but no node's disk is suitable.
 _NO_DISK: Final = (
     "no disk takes the layers that the room's memory does not hold. That needs a GGUF, and a disk that is fast enough"
     " and has space within --spare-disk-mb. `meshd invite` adds a device"
@@ -121,12 +122,12 @@ class ListedJudge:
         """Return why the participating nodes cannot hold a model, or "" if they may be able to."""
         able = self._left_out.others(known.digest)
         if self._node.leaving or self._node.directory().me is None:
-            return ""  # This node may only be restarting.
+            return ""  # Report no shortage, because this node may only be restarting and its memory would then return.
         if any(not each.advert.offer.digest and not each.advert.capability.capacity_mb for each in able):
             return ""  # A node that has unloaded its last model advertises no memory until it gets the next one.
         room = Room.of_members(able, ElectionSettings.of(self._config), known.digest)
-        # Ignore the disk limits of nodes that do not advertise the model yet, because a nearly full disk may already
-        # store it.
+        # Ignore the free disk space of nodes that do not advertise the model yet. They may already store it, and then
+        # need no more space.
         room = room.with_ample_disks({each.node_id for each in able if each.advert.offer.digest != known.digest})
         host = self._hosts.host_of(known)
         is_too_large = host is not None and self._node.residency.too_large(host)

@@ -42,8 +42,11 @@ from meshd.status.coverage import absent
 from meshd.status.model import ModelState, ReasonCode
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId
 
-STALL_S: Final = 150.0  # A wait fails after this long without progress. This allows for another model's time slice.
-SEARCH_S: Final = 15.0  # A request waits this long for a model that the node neither has nor is fetching.
+# A request fails if its model makes no loading progress for this long. The limit is long enough for another model's
+# protection from eviction to expire.
+STALL_S: Final = 150.0
+# If the node neither has the requested model nor is fetching it, the request waits this long for it to be found.
+SEARCH_S: Final = 15.0
 # A waiting request fails only after its model has been reported as failed for this long, because other nodes' reports
 # may predate the request.
 FAILURE_GRACE_S: Final = 5.0
@@ -209,7 +212,8 @@ class Readiness:
     def _has_arrived(self, known: ListEntry) -> bool:
         """Return whether a model has been ready before and has not changed since.
 
-        After that point, a coverage gap is an ordinary failure, which the `chain` package handles.
+        Requests for such a model do not wait here. If some of its layers are missing, the normal failover logic handles
+        that.
         """
         if self._arrived.get(known.name) != self._key(known) or self._hosting.is_changing(known.served_name):
             return False
@@ -335,7 +339,8 @@ async def using(
             if _unspared(host, residency.awaited(host, deadline_s, may_elect=True)):
                 with _waiting(host.name, deadline_s) as wait, residency.demanding(host):
                     await _until_loaded(host, residency, wait, deadline_s)
-            # A request that runs from disk signals demand for memory, just as a waiting request does.
+            # If some layers have to run from disk, advertise the request as waiting, so that the room loads them into
+            # memory.
             from_disk = bool(residency.awaited(host, deadline_s, may_elect=False))
             with residency.demanding(host) if from_disk else contextlib.nullcontext():
                 yield
@@ -376,7 +381,7 @@ def _unspared(host: ModelHost, gaps: list[LayerRange]) -> list[LayerRange]:
 
 
 def _loads(directory: Directory) -> dict[_Load, float]:
-    """Return the progress of the room's loads and trial runs."""
+    """Return the progress, from 0 to 1, of every layer load and every recording of reference outputs in the room."""
     found: dict[_Load, float] = {}
     for member in working(directory):
         for offer in member.advert.offers:

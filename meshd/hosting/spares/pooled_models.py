@@ -15,10 +15,12 @@ import msgspec
 
 from meshd.system.state_folder import write_whole
 
+# This file in the state folder lists the sharded models that the room has fully loaded before.
 POOLED_FILE: Final = "pooled.json"
 # The file records at most this many models.
 _MAX_MODELS: Final = 64
-_WRITE_LOCK: Final = threading.Lock()  # Each model writes the file from its own thread.
+# The lock is needed because each model updates the same file from its own thread.
+_WRITE_LOCK: Final = threading.Lock()
 
 
 def pooled_models(state: Path) -> list[str]:

@@ -46,17 +46,21 @@ from meshd.planning.spare_plan import (
 from meshd.status.coverage import absent, format_ranges, missing
 from meshd.vocabulary import FIRST_SPARE, MAX_SPARES, MB, LayerRange, NoSpare, SpareDisk
 
-POLL_S: Final = 1.0  # The disk and the plan are checked at this interval while the room needs spares.
+# While the room needs fallback layers on disk (spares), the service checks the disk and the plan at this interval.
+POLL_S: Final = 1.0
 IDLE_POLL_S: Final = 60.0  # This interval applies while the room needs no spares.
-# The plan must be stable for this long before a spare is started, because it changes often while a room forms.
+# The plan must be unchanged for this long before this node prepares fallback layers, because it changes often while
+# nodes are joining.
 SETTLE_S: Final = 3.0
-UNNEEDED_S: Final = 30.0  # An unneeded spare is kept for this long, in case the new replica leaves again.
-MAX_FETCH_PAUSE_S: Final = 300.0  # Even a room that is never idle fetches a piece of a spare at least this often.
+# Fallback layers that a new replica has made unnecessary are kept for this long, in case that replica leaves again.
+UNNEEDED_S: Final = 30.0
+# The background download of fallback layers pauses at most this long between pieces, even if the room is never idle.
+MAX_FETCH_PAUSE_S: Final = 300.0
 _MIN_FETCH_PAUSE_S: Final = 20.0  # In a busy room, pieces are fetched at least this far apart.
 _FETCH_PAUSE_FACTOR: Final = 9.0  # In a busy room, fetching pauses this many times as long as the last piece took.
 _QUIET_S: Final = 2.0  # The room counts as idle only after it has had no requests for this long.
 RETRY_S: Final = (5.0, 1800.0)  # These are the initial and maximum delays of the exponential backoff after a failure.
-# If the disk has space, the files of dropped spares are kept for this long in case they are needed again.
+# If the disk has space, the files of fallback layers are kept for this long after they were last needed.
 FILE_RETENTION_S: Final = 600.0
 # Before reloading, a node waits this long for a temporary engine that serves its layers from disk in the meantime.
 COVER_S: Final = 60.0
@@ -106,7 +110,7 @@ class _Spare:
 
 @dataclass(slots=True)
 class _Backoff:
-    """The exponential backoff after a failure. No spare is started before ``until``."""
+    """The exponential backoff after a failure. No fallback layers are prepared before the time ``until``."""
 
     until: float = -math.inf
     next_s: float = RETRY_S[0]
@@ -117,7 +121,7 @@ class _Backoff:
 
 
 class SpareService:
-    """Fetches, verifies and advertises this node's spares of one model.
+    """Fetches, verifies and advertises this node's spares: fallback layers of one model that can run from disk.
 
     Run it in a nursery. ``load`` starts and verifies a disk-backed engine. ``takes_part`` returns whether this node has
     layers of the model in memory, or is about to reload them.
@@ -148,12 +152,13 @@ class SpareService:
         self._bytes_per_s: float | None = None  # This is the disk's read speed, once measured.
         self._pause = _Backoff()  # This backoff applies after any failure.
         self._broken_until = -math.inf  # After an engine failure, stored layers are not offered until this time.
-        self._unspared: list[LayerRange] = []  # These layers need a spare but have none in the plan.
+        # These layers need an on-disk fallback, but the plan assigns them to no node.
+        self._unspared: list[LayerRange] = []
         self._stored = list(served.stored)
         self._no_spare = ""
         self.warnings: list[str] = []
         self._evicted_at = -math.inf  # This is when the last eviction finished, or infinity while one is running.
-        self._planned: list[LayerRange] = []  # These spares are planned for this node.
+        self._planned: list[LayerRange] = []  # The plan assigns these layer ranges to this node as on-disk fallbacks.
         # These are the inputs that produced `_planned`.
         self._planned_for: tuple[Sequence[SpareNode], bool] = (), False
         self._planned_at = trio.current_time()  # This is when `_planned` last changed.
@@ -175,7 +180,8 @@ class SpareService:
             async with trio.open_nursery() as nursery:
                 while True:
                     news = self._routes_changed.upcoming
-                    with contextlib.suppress(MeshdError):  # Other users of the store report its failures.
+                    # Store errors are ignored here, because other services report them.
+                    with contextlib.suppress(MeshdError):
                         await self._turn(nursery)
                     with trio.move_on_after(POLL_S if self._spares or self._is_needed() else IDLE_POLL_S):
                         await news.wait()
@@ -204,7 +210,8 @@ class SpareService:
         await self._start_cover(spare)
         if spare.engine is None:
             return None
-        # While the engine was starting, the plan added the same layers or reached the limit on spares.
+        # Give up if, while the engine was starting, the same layers were added as an on-disk fallback or the limit on
+        # fallbacks was reached.
         if layers in self._spares or len(self._spares) >= MAX_SPARES:
             await spare.engine.aclose()
             return None
@@ -236,7 +243,7 @@ class SpareService:
         self._show()
 
     def _is_eviction_due(self, use: DiskUse) -> bool:
-        """Whether to evict the files of former spares now. An eviction that was refused is retried later."""
+        """Return whether it is time to try deleting the files of fallback layers that are no longer needed."""
         now = trio.current_time()
         if self._store.is_overdrawn(use):
             return self._evicted_at < self._changed_at or now >= self._evicted_at + IDLE_POLL_S
@@ -254,7 +261,8 @@ class SpareService:
         if not self._is_needed() or trio.current_time() < self._pause.until:
             self._disk = None
         elif not self._is_taking():
-            # Skip measuring during a fetch, because partial files count as neither free space nor spare data.
+            # Measure only while no download is running. Partial files count as neither free space nor stored layers, so
+            # the result would be too low.
             self._bytes_per_s = await disk_bytes_per_s(self._local)
             mb_per_s = int(self._bytes_per_s / MB)
             self._disk = SpareDisk(self._store.space_mb(use), mb_per_s) if mb_per_s else None
@@ -283,7 +291,7 @@ class SpareService:
         return None
 
     def _explain(self, use: DiskUse) -> None:
-        """Record and log why this node keeps no spare of layers that only one other node holds."""
+        """Record and log why this node keeps no on-disk fallback for layers that only one other node holds."""
         wanted = [layers for layers in self._unspared if not self._is_last(layers)]
         reason = None
         words = ""
@@ -331,9 +339,9 @@ class SpareService:
         return "it is no longer needed" if is_unneeded else ""
 
     def _begin(self, planned: Sequence[LayerRange], use: DiskUse, nursery: trio.Nursery) -> None:
-        """Announce newly planned spares, then fetch and verify them one at a time.
+        """Announce newly planned on-disk fallback layers (spares), then fetch and verify them one range at a time.
 
-        A spare that is already stored and fills a coverage gap starts immediately.
+        A range starts immediately if its files are already stored and some of its layers are in no node's memory.
         """
         now = trio.current_time()
         is_settled = self._disk is not None and now >= self._planned_at + SETTLE_S and not self._has_brief_outage()
@@ -418,9 +426,10 @@ class SpareService:
         self._emit(spare.layers, "failed", f"have no spare while this node reloads: {why}", "warning")
 
     def _failed(self, spare: _Spare, why: str) -> None:
-        """Log that a spare could not be prepared, and back off.
+        """Log that a range of fallback layers could not be prepared, and back off.
 
-        The spare is released for another node to take, unless no holder remains to fetch it from.
+        The range is given up so that another node can prepare it, unless no in-memory replica is left from which that
+        node could fetch it.
         """
         self._pause.begin(trio.current_time())
         self._disk = None
@@ -429,13 +438,13 @@ class SpareService:
         self._emit(spare.layers, "failed", f"cannot be a spare here: {why}", "warning")
 
     def _on_engine_failure(self, spare: _Spare, why: str) -> None:
-        """Handle a spare whose engine has failed: withdraw the stored layers, so that no request waits for this disk."""
+        """Handle a failed disk-backed engine: stop advertising the stored layers, so that no request waits for them."""
         self._failed(spare, why)
         self._broken_until = self._pause.until
         self._stored = []
 
     async def _evict(self, but: Sequence[LayerRange]) -> None:
-        with contextlib.suppress(MeshdError):  # Other users of the store report its failures.
+        with contextlib.suppress(MeshdError):  # Store errors are ignored here, because other services report them.
             await self._store.evict(but)
         self._evicted_at = trio.current_time()
 
@@ -450,7 +459,8 @@ class SpareService:
     async def _drop(self, spare: _Spare, why: str) -> None:
         self._spares.pop(spare.layers, None)
         self._changed_at = trio.current_time()
-        self._planned_at = self._changed_at  # The plan may still include this spare, so delay starting it again.
+        # The plan may still include these layers, so restart its settling delay to avoid adding them back at once.
+        self._planned_at = self._changed_at
         self._show()
         spare.cancel()
         if spare.engine is not None:
@@ -458,7 +468,7 @@ class SpareService:
             await spare.engine.aclose()
 
     def _stand_by(self, _directory: Directory) -> None:
-        """Let the spares' engines sleep between requests, except those that requests depend on."""
+        """Allow the disk-backed engines to sleep while idle, except those that the room needs to serve requests."""
         for spare in self._spares.values():
             if spare.engine is not None:
                 is_needed = self._is_last(spare.layers) or trio.current_time() < spare.awake_until

@@ -31,11 +31,14 @@ from meshd.models.storage.store import LocalModel
 from meshd.status.coverage import absent, covered, missing
 from meshd.vocabulary import MB, LayerRange, NoSpare
 
-KEPT_FREE_FRACTION: Final = 0.2  # By default, spares leave this fraction of the disk free, up to the limit below.
+# By default, fallback layers (spares) leave this fraction of the disk free, but no more than `MAX_KEPT_FREE_BYTES`.
+KEPT_FREE_FRACTION: Final = 0.2
 MAX_KEPT_FREE_BYTES: Final = 10_240 * MB
-# Spares are fetched in pieces of this size, which bounds their interference with a request or a load.
+# Fallback layers are downloaded in pieces of about this size, so that the download can pause soon after a request or a
+# load starts.
 _PIECE_BYTES: Final = 256 * MB
-# Free space is rounded down to this many bits, so that the advertisement does not change with every disk write.
+# The advertised free space is rounded down to this many significant bits, so that it does not change with every disk
+# write.
 _SPACE_SIGNIFICANT_BITS: Final = 5
 
 
@@ -64,7 +67,7 @@ def kept_free_bytes(total_bytes: int, most_mb: int | None) -> int:
 
 
 class SpareStore:
-    """The files of one model's spares.
+    """Fetches, measures and evicts the files of one model's on-disk fallback layers (spares).
 
     ``enabled`` is true if the settings allow spares, and ``can_run`` is true if the model can run from disk.
     """
@@ -79,7 +82,8 @@ class SpareStore:
         self.can_run = local.embedder is None and not why_not_from_disk(local.spec)
         self._is_pooled = local.spec.digest in pooled_models(config.state)
         self._is_noted = self._is_pooled
-        # This is true while a pull that evicted spares is still running and needs the free space.
+        # This is True while a model download that deleted fallback layers to make space is still running. They are not
+        # fetched again until it ends.
         self._has_yielded = False
         # The stored layers are cached by the folder's mtime, because file headers are slow to read.
         self._stored: tuple[int, tuple[LayerRange, ...]] = 0, ()
@@ -126,7 +130,10 @@ class SpareStore:
         return covered(filter(use.has, pieces))
 
     def shortage(self, use: DiskUse) -> tuple[NoSpare, str]:
-        """Return whether the setting or a full disk limits the space for spares, and a message for the user."""
+        """Return why there is too little space for fallback layers, as a code and a message for the user.
+
+        The cause is either the ``--spare-disk-mb`` setting or a full disk.
+        """
         space_mb = self.space_mb(use)
         if space_mb == self._most_mb or self._local.folder is None:
             return NoSpare.LIMIT, f"--spare-disk-mb allows only {space_mb} MB"
@@ -156,7 +163,7 @@ class SpareStore:
         return space_mb if self._most_mb is None else min(space_mb, self._most_mb)
 
     def is_overdrawn(self, use: DiskUse) -> bool:
-        """Return whether the spares' files exceed their disk allowance."""
+        """Return whether the files of fallback layers exceed ``--spare-disk-mb`` or leave too little of the disk free."""
         beyond_limit = self._most_mb is not None and use.spare_bytes > self._most_mb * MB
         return use.spare_bytes > 0 and (use.left_bytes < 0 or beyond_limit)
 
@@ -191,6 +198,6 @@ class SpareStore:
             await trio.to_thread.run_sync(spare_files.unmark_spare, self._local.folder, layers)
 
     async def evict(self, but: Sequence[LayerRange]) -> None:
-        """Evict the files of all spares except ``but``, as far as the eviction rules allow."""
+        """Delete the files of all fallback layers outside the ranges in ``but``, as far as the eviction rules allow."""
         if self._local.folder is not None:
             await self._evictor.former_spares(self._local.folder, but=but)

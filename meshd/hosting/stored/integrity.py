@@ -45,7 +45,9 @@ from meshd.vocabulary import LayerRange, slowest_s, stored_name
 
 # The model's folder is checked for modified files at this interval.
 POLL_S: Final = 1.0
-FIRST_SCRUB_S: Final = 30.0  # The first scrub starts after this delay, and covers the files that no load has checked.
+# The first background check of the model's files (scrub) starts after this delay. It skips the tensors that a load has
+# already verified.
+FIRST_SCRUB_S: Final = 30.0
 # All files are verified in the background (scrubbed) at this interval.
 SCRUB_S: Final = 6 * 3600.0
 # A failed repair is retried after this delay.
@@ -55,7 +57,7 @@ WARNING_RETENTION_S: Final = 24 * 3600.0
 # The status lists at most this many past repairs, and a log event at most this many damaged parts.
 _MAX_ITEMS_SHOWN: Final = 3
 _SCRUB_PAUSE_FACTOR: Final = 3.0  # A scrub sleeps this many times as long as it works.
-# This factor replaces the previous one while the node is serving requests.
+# While the node is serving requests, a background check sleeps this many times as long as it works.
 _BUSY_SCRUB_PAUSE_FACTOR: Final = 60.0
 _SOURCE_REPAIR_TIMEOUT_S: Final = 3600.0
 
@@ -63,8 +65,8 @@ _SOURCE_REPAIR_TIMEOUT_S: Final = 3600.0
 class IntegrityService:
     """Checks and repairs the files of the served model.
 
-    Run it in a nursery once the model is found. ``forget_qspec`` is called when the qspec has been discarded.
-    ``polled`` is set after each poll of the folder.
+    Run it in a nursery once the model is found. ``forget_qspec`` is called when the model's reference outputs (qspec)
+    have been discarded. ``polled`` is set after each poll of the folder.
     """
 
     def __init__(
@@ -121,7 +123,8 @@ class IntegrityService:
         return found
 
     async def check_small_files(self) -> None:
-        """Verify the manifest, config, tokenizer, template, headers and qspec, and repair any damage.
+        """Verify the manifest, config, tokenizer, chat template, file headers and reference outputs, and repair any
+        damage.
 
         The tokenizer and the engine start together, so concurrent callers share one successful check.
         """
@@ -194,7 +197,7 @@ class IntegrityService:
             await self._poll(folder)
 
     async def _poll(self, folder: Path) -> None:
-        # The engine may still have been loading when the damage was found.
+        # An engine that was still loading when the damage was found was not stopped then, so check it again now.
         if self._damaged and self._served.engine is not None:
             await self._end_damaged_engine(await in_store_thread(_open, folder))
         before, self._written = self._written, await in_store_thread(_written, folder)

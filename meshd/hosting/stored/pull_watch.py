@@ -60,7 +60,8 @@ class PullWatch:
             return
         pulled = store.described(name)
         offered = {offer.digest for peer, _ in self._list.reports()[1:] for offer in peer.advert.offers}
-        # If peers already offer this digest, this node merely adopted their model.
+        # If peers already serve this version, this node has only copied it from them, and there is no new version to
+        # announce.
         if pulled is None or pulled.digest in offered:
             return
         is_listed = record is not None and record.listed

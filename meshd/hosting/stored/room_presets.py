@@ -19,7 +19,10 @@ _LOG_SUBJECT: Final = "the room's presets"
 
 
 class RoomPresets:
-    """Looks up presets on all nodes, and saves those of locally stored models. Writes run in ``nursery``."""
+    """Looks up a model's system prompt and parameters (its preset) on all nodes.
+
+    Presets of locally stored models are also saved to disk, by tasks that run in ``nursery``.
+    """
 
     def __init__(self, log: EventLog, nursery: trio.Nursery, *, model_list: ListService, reader: StoreReader) -> None:
         self._log = log
