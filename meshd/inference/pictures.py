@@ -28,7 +28,7 @@ MAX_FILE_BYTES: Final = 32 << 20
 MAX_PICTURE_BYTES: Final = 60 << 20
 # An image tile may have at most this many tokens, so that it fits in one step with the text before it.
 MAX_TILE_ROWS: Final = 2048
-# A prompt may have at most this many image tiles, because their positions are sent with every step.
+# A prompt may have at most this many image tiles with special attention, because every step lists their positions.
 MAX_SPANS: Final = 256
 
 

@@ -105,15 +105,15 @@ class StageState:
     loading: Loading | None = None
 
 
-# This is the status of a node that holds no layers.
+# A node that holds no layers (an observer) has this status.
 OBSERVER: Final = StageState()
 
 
 @dataclass(slots=True)
 class _Watchdog:
-    """Watchdog state: how long an engine has been in one computation.
+    """Measures how long an engine has been in one computation, in order to detect a hang.
 
-    Only observed time counts, so a suspended device or stopped daemon is not mistaken for a hang.
+    Long gaps between checks are not counted, so that a suspended device or a paused daemon is not mistaken for a hang.
     """
 
     engine: Engine
@@ -162,7 +162,7 @@ class EngineSupervisor:
         self.held = OBSERVER
 
     def report_to(self, reports: StageObserver) -> None:
-        """Set the observer. Call before `run`."""
+        """Register the callbacks that receive load results. Call this before `run`."""
         self._reports = reports
 
     def load(self, layers: LayerRange) -> None:
@@ -210,7 +210,7 @@ class EngineSupervisor:
         self._wanted, self._loading, self._loading_scope = None, None, None
         self._show()
         if given_up:
-            return  # The drop that cancelled this load notifies the observer.
+            return  # The load was cancelled by `drop`, which reports the outcome itself.
         if refused:
             self._reports.failed(layers, refused)
         else:
@@ -283,7 +283,9 @@ class EngineSupervisor:
             self._beside = None
             self._show()
             await engine.aclose()
-            self._hand_over_scope.cancel()  # The sessions are already lost, and the handover would block the next load.
+            # Stop any migration of the dead engine's sessions. They are already lost, and waiting would block the next
+            # load.
+            self._hand_over_scope.cancel()
             self._reports.lost(lost, reason)
 
     def _progress(self, stage: str, share: float) -> None:

@@ -21,8 +21,8 @@ COMPARED: Final = 4  # This many outputs per prompt are compared: the last prefi
 # This many tokens at the end of each reference prompt run as decode steps.
 STEPS: Final = 3
 OUTLIER_FACTOR: Final = 4.0  # A single prompt or position may exceed the error threshold by this factor.
-# The error threshold is at most this multiple of the estimated noise. On SmolLM2, correct layers stay within 1.4 times
-# their noise, while Q4_K_M weights checked as Q8_0 exceed 3.1 times.
+# When a node is verified, its error may be at most this multiple of the estimated rounding noise. On SmolLM2, correct
+# layers stay within 1.4 times the noise, while wrong weights (Q4_K_M instead of Q8_0) exceed 3.1 times.
 _NOISE_FACTOR: Final = 2.5
 # The threshold is also limited to this multiple of the measured accumulated error (drift). On Gemma 3, correct layers
 # stay within 1.2 times their drift, while an output that is wrongly doubled reaches 2.5 times.
@@ -47,14 +47,14 @@ ErrorTable = Sequence[Sequence[float]]
 
 @dataclass(frozen=True, slots=True)
 class Noise:
-    """Quantisation noise: the relative error of correct outputs against float32, per layer.
+    """The rounding error that correct layers are expected to have, relative to float32.
 
-    ``own`` is the error when a layer runs alone, and ``drift`` is the error accumulated from layer 0. They are measured
-    on a CPU, which rounds activations to 8 bits. GPUs are at least as precise. ``dated`` marks an older qspec, whose
-    noise was measured on fewer prompts.
+    ``own`` is each layer's error when it runs alone, and ``drift`` is the error accumulated from layer 0. They are
+    measured on a CPU, which rounds activations to 8 bits. GPUs are at least as precise. ``dated`` marks older reference
+    outputs, whose noise was measured on fewer prompts.
 
-    ``later`` holds the drift accumulated from other starting layers, if the qspec has it. A model's early layers may be
-    many times noisier than the rest, so their drift says little about a range that begins after them.
+    ``later`` holds the error accumulated from other starting layers, if that was recorded. A model's early layers may
+    be many times noisier than the rest, so their drift says little about a range that begins after them.
     """
 
     own: tuple[float, ...]

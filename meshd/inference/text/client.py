@@ -26,7 +26,9 @@ from meshd.inference.text.grammar import AnswerGrammar
 from meshd.inference.text.piece_table import PackedTokens, PieceTable
 from meshd.inference.text.text import TemplateFacts
 
+# Rendering and tokenizing a prompt may take this long, plus an allowance for the prompt's size.
 TEMPLATE_TIMEOUT_S: Final = 5.0
+# Compiling a grammar may take this long.
 GRAMMAR_TIMEOUT_S: Final = 5.0
 _VOCABULARY_TIMEOUT_S: Final = 60.0
 # Timeouts grow with the text's length, assuming a slow device that tokenizes at this rate.
@@ -164,7 +166,7 @@ class TextEngine:
             await self._prompts.start()
 
     async def rest(self) -> None:
-        """Stop the worker until the next prompt. Responses in progress do not need it."""
+        """Stop the tokenizer process to free its memory. The next prompt restarts it, and running responses do not need it."""
         await self._prompts.stop()
 
     async def aclose(self) -> None:

@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from meshd.inference.text.thoughts import ReasoningMarkers, ReasoningSplitter
 
 MAX_HELD_REPLACEMENTS = 3
-"""The most trailing U+FFFD characters that are held back.
+"""At most this many trailing U+FFFD characters are held back, in case the next token completes a character.
 
 Byte-level decoders emit one for an incomplete character. Byte-fallback decoders emit one per byte, and an incomplete
 UTF-8 character has at most three bytes. They also turn a complete character into U+FFFD while the next one is
@@ -110,7 +110,7 @@ class Detokenizer:
         # This part of the window's text has been emitted. None means that it must be decoded again.
         self._shown: str | None = ""
         self._known = 0  # While `_shown` is None, this counts the ids in the window that were already emitted.
-        self._text = ""  # This is the decoded text of the whole window.
+        self._text = ""  # This holds the decoded text of all ids in `_ids`.
         self._waiting = 0  # This counts the calls of `feed` since the text last ended with a whole character.
 
     @property

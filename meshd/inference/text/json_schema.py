@@ -26,6 +26,7 @@ _SUBSCHEMA_KEYWORDS: Final = (
 )
 _DEFINITION_KEYWORDS: Final = ("$defs", "definitions")
 _SCHEMA_MAP_KEYWORDS: Final = ("properties", "patternProperties", *_DEFINITION_KEYWORDS)
+# An object schema with one of these keywords is not restricted to the properties that it lists.
 _EXTRA_PROPERTY_KEYWORDS: Final = frozenset(
     {"additionalProperties", "patternProperties", "unevaluatedProperties", "minProperties"}
 )
@@ -63,7 +64,8 @@ def _rewritten(schema: Any, root: Any, *, close: bool, close_shared: bool) -> An
     """
     if not isinstance(schema, dict):
         return schema
-    if schema.get("not") == {} and schema is not root:  # Zod emits this for never().
+    # Zod writes never() as {"not": {}}, which is equivalent to the schema `false`.
+    if schema.get("not") == {} and schema is not root:
         return False
     close = close and not _combines(schema)
     kept = with_subschemas(

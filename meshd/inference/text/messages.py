@@ -19,9 +19,9 @@ from meshd.inference.text.piece_table import PackedTokens
 from meshd.inference.text.text import TemplateFacts
 from meshd.links import codec
 
-# This is the format of the length prefix of each message.
+# Each message starts with its length in this format.
 LENGTH: Final = struct.Struct(">I")
-# This is the maximum size of one encoded message.
+# An encoded message may have at most this size.
 MAX_BYTES: Final = 64 << 20
 TEMPORARY: Final = "temporary"
 """The command-line argument that makes a worker exit when it is idle."""
@@ -123,7 +123,10 @@ class Projected(_Tagged):
 
 
 class Inspect(_Tagged):
-    """Runs the chat template to find its end tokens, reasoning efforts and tool format. The reply is `TokenizerFacts`."""
+    """Asks the worker to detect the chat template's end tokens, reasoning efforts and tool-call format.
+
+    The reply is `TokenizerFacts`.
+    """
 
 
 class TextError(_Tagged):

@@ -23,11 +23,14 @@ _NUMERIC_KEYWORDS: Final = (
     *("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf"),
     *("minLength", "maxLength", "minItems", "maxItems", "minProperties", "maxProperties"),
 )
-_PARTLY_SUPPORTED_KEYWORDS: Final[dict[str, Any]] = {  # Each keyword maps to the type of a well-formed value.
+# llguidance supports these keywords only in some cases. Each maps to the type of a well-formed value.
+_PARTLY_SUPPORTED_KEYWORDS: Final[dict[str, Any]] = {
     **dict.fromkeys(_NUMERIC_KEYWORDS, int | float),
     "pattern": str,
     "patternProperties": dict,
-    "oneOf": list,  # This is restored last, because other rules may be needed to keep its alternatives disjoint.
+    # `relaxed` tries to keep "oneOf" last, because llguidance may need other rules to see that its alternatives are
+    # disjoint.
+    "oneOf": list,
 }
 
 _Rule = tuple[str, str]

@@ -35,7 +35,7 @@ class Scanner:
         self._space: list[str] = []  # `peek` has skipped this whitespace, but it is not yet consumed.
 
     def feed(self, text: str, *, last: bool) -> None:
-        """Append a piece of text."""
+        """Append a chunk of input. ``last`` marks the end of the stream."""
         self.text, self.at, self.ended = self.text[self.at :] + text, 0, last
 
     def take(self, end: int) -> str:

@@ -91,7 +91,7 @@ class ReasoningSplitter:
         self._spans.append(TextSpan(text, answer=False))
 
     def _markup(self, *tags: str) -> Parse[str]:
-        """Consume one of the tags if it comes next."""
+        """Consume and return one of ``tags`` if it comes next in the input, or else return an empty string."""
         found = yield from self._in.sees(*tags)
         if found:
             self._aside(self._in.take(self._in.at + len(found)))

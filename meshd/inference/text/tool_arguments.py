@@ -19,9 +19,10 @@ from meshd.inference.text.tool_formats import KEY_SLOT, ToolFormat
 Schemas = Mapping[str, Mapping[str, Any]]
 Arguments = tuple[dict[str, Any] | None, int]
 
-_MAX_DEPTH: Final = 64  # This is the maximum nesting depth of an argument's value.
+_MAX_DEPTH: Final = 64  # A tool argument's value may be nested at most this deep.
 # At most this many subschemas are visited to find a value's type, because schema references may form a cycle.
 _MAX_OPTIONS: Final = 256
+# This maps Python's constants, which models sometimes write, to their JSON spellings.
 _PYTHON_WORDS: Final = {"True": "true", "False": "false", "None": "null"}
 # This maps XML entity names to the characters that they stand for.
 _ENTITIES: Final = {"lt": "<", "gt": ">", "amp": "&", "quot": '"', "#34": '"', "apos": "'", "#39": "'"}
@@ -181,7 +182,8 @@ class _Tags:
                     return None, quoted[-1].start()  # The model abandoned this call and started a new one.
                 plain = not depth and (begins_line or not on_lines)
                 if following and self._ends(following, keys, plain=plain, quoted=bool(quoted)):
-                    # The key repeats, so its earlier tag was part of the value.
+                    # The next parameter repeats a name seen in this value, so the earlier tags were literal text and
+                    # not parameters.
                     if following["open"] and following["key"] in keys:
                         del unclosed[1:]
                     self._values |= dict(map(self._value, unclosed, [*unclosed[1:], tag]))
@@ -432,9 +434,10 @@ class _Literals:
 
 
 def _closing_quote(opening: re.Match[str]) -> re.Match[str] | None:
-    """Find the quote that closes a string, past any escapes.
+    """Find the unescaped quote that closes the string which starts at ``opening``.
 
-    One pattern for the whole string would need a lookahead in a possessive repeat, which fails before Python 3.11.5.
+    This iterates over matches, because a single regex would need a lookahead in a possessive repeat, which is broken
+    before Python 3.11.5.
     """
     quote = opening[0]
     marks = re.compile(rf"\\.|{quote}", re.DOTALL).finditer(opening.string, opening.end())

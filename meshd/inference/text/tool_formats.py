@@ -83,12 +83,14 @@ class ToolFormat:
 
 NAME_PATTERN: Final = rf"(?P<name>{TOOL_NAME.pattern}?)"
 KEY_PATTERN: Final = r'(?P<key>[^<>"\n]{1,128})'
+# A JSON tool call starts with this text, which is followed by its arguments.
 JSON_CALL_HEAD: Final = f'{{"name": "{NAME_SLOT}", "arguments": '
 # Mistral models start their tool calls with this token.
 _MISTRAL: Final = "[TOOL_CALLS]"
-# This is the header of a tool call in the Harmony format of GPT-OSS.
+# A tool call starts with this header in the Harmony format of GPT-OSS.
 _COMMENTARY: Final = f"<|channel|>commentary to=functions.{NAME_SLOT} <|constrain|>json<|message|>"
-_DSML: Final = "\uff5cDSML\uff5c"  # DeepSeek's tokens use full-width vertical bars.
+# DeepSeek uses this token in its tool-call tags. The escapes are full-width vertical bars.
+_DSML: Final = "\uff5cDSML\uff5c"
 _CALLS, _CALLS_END, _CALL, _CALL_END, _SEPARATOR, _OUTPUT = (
     "<\uff5ctool\u2581" + name.replace(" ", "\u2581") + "\uff5c>"
     for name in ("calls begin", "calls end", "call begin", "call end", "sep", "output begin")
@@ -302,7 +304,7 @@ def _with_short_ids(message: ChatMessage) -> ChatMessage:
 
 
 def _single_calls(messages: Sequence[ChatMessage]) -> Iterator[ChatMessage]:
-    """Give each parallel call a turn of its own, just before its result."""
+    """Yield the messages with parallel tool calls split into one assistant turn each, placed just before its result."""
     waiting: list[ChatMessage] = []
     for message in messages:
         if message["role"] != "tool":

@@ -24,7 +24,8 @@ _RECIPIENT: Final = re.compile(rf"to=(?:functions\.)?({TOOL_NAME.pattern})")
 _AMBIGUOUS_OPENER: Final = re.compile(r"[ -/:-@\[-`{-~]*(?:json|python)?")
 # This matches a Harmony header that calls one of the built-in tools of GPT-OSS.
 _BUILT_IN: Final = re.compile(r"to=(?:python|container|browser)\b")
-# This many non-whitespace characters may separate two calls, which allows for code fences and a sentence.
+# After a tool call, at most this many non-whitespace characters are skipped in search of the next call. That allows for
+# code fences and a sentence.
 MAX_GAP_CHARS: Final = 100
 
 
@@ -62,7 +63,10 @@ def _merged(pieces: Iterable[CallDelta]) -> list[CallDelta]:
 
 
 class _Trimmed:
-    """A sink that holds back whitespace until text follows. With ``strip``, whitespace before the first text is dropped."""
+    """Forwards streamed text to ``sink``, and holds back trailing whitespace until more text follows.
+
+    With ``strip``, leading whitespace is dropped.
+    """
 
     def __init__(self, sink: Sink, *, strip: bool) -> None:
         self._sink = sink
@@ -112,7 +116,8 @@ class MessageParser:
         self._think = think or ("", "")
         self._parallel = parallel
         self._structured = structured
-        # If the template renders no calls, the prompt describes either the Hermes format or none.
+        # If the chat template cannot render tool calls, also accept the Hermes format, which the prompt may have asked
+        # for.
         forms = (form,) if form.shows == "all" else (HERMES, form)
         self._openers = {mark: each for each in forms for mark in (each.opener, each.bare) if mark and tools}
         self._in = Scanner()
@@ -329,7 +334,8 @@ class MessageParser:
         yield from scan.rest()
         arguments, end = READERS[form.notation](scan.text, scan.at, form, name, self._tools)
         if arguments is None and self._reasoning_end and (at := scan.text.find(self._reasoning_end, scan.at, end)) >= 0:
-            end, self._reasoning_end = at, ""  # The reasoning only mentioned a call.
+            # The call is malformed and the reasoning block ends inside it, so treat it as reasoning text.
+            end, self._reasoning_end = at, ""
         scan.take(end)
         if arguments is not None:
             self._begin(name, dumps(arguments))

@@ -22,7 +22,8 @@ from meshd.system.imports import lasting_imports
 if TYPE_CHECKING:
     from meshd.inference.torch_engine.arrays import ArrayStage
 
-_PRIMITIVE_CACHE_SIZE = 48  # oneDNN caches this many primitives, of 0.6 MB each, instead of its default 1024.
+# To save memory, oneDNN caches only this many compiled kernels (0.6 MB each) instead of its default 1024.
+_PRIMITIVE_CACHE_SIZE = 48
 
 
 def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[ArrayStage, messages.Loaded]:

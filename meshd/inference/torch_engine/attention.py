@@ -64,9 +64,10 @@ class SessionRows:
 
 @dataclass(frozen=True, slots=True)
 class BlockCall:
-    """An attention call for one prefill block: the batch's query ``rows`` against ``keys``.
+    """The arguments of one attention call for a prefill block of `BLOCK` tokens.
 
-    The rows are placed at ``[inside, inside + len(rows))`` of the block.
+    ``rows`` selects the queries in the batch, and ``keys`` the cached positions that they attend to. If the queries
+    fill only part of the block, they start at the offset ``inside``.
     """
 
     state: PackedState
@@ -386,7 +387,7 @@ def _row_items(
 def _explicit(
     part: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, mask: torch.Tensor, recipe: AttentionParams
 ) -> torch.Tensor:
-    """Explicit attention for features that the fused kernel lacks: soft caps and attention sinks."""
+    """Compute attention with plain matmuls, to support soft caps and attention sinks, which the fused kernel lacks."""
     n, heads, width = part.shape
     groups = keys.shape[0]
     query = part.transpose(0, 1).reshape(groups, heads // groups * n, width)

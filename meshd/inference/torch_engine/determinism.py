@@ -416,7 +416,10 @@ def agrees(passes: Passes, run: Chunks) -> bool:
 
 
 def comparison(passes: Passes, run: Chunks) -> Callable[[], bool]:
-    """Run a sample now. The returned function runs it again and returns whether both results match up to rounding."""
+    """Compute a sample input now, and return a function that checks the model against that result later.
+
+    The function computes the sample again, and returns whether the two results match up to rounding.
+    """
     layers, rows, ends = _chunked_sample(passes)
     before, entered = run(layers, rows, ends), passes.embed(rows) if passes.skeleton.first else rows
     return lambda: _rows_match(passes.skeleton, run(layers, rows, ends), before, entered)
@@ -436,7 +439,8 @@ def _rows_match(skeleton: Skeleton, chunked: torch.Tensor, plain: torch.Tensor, 
     tolerance = _INT8_TOLERANCE if skeleton.dtype == "int8" else _TOLERANCE[skeleton.torch_dtype]
     moved = plain.float() - entered.float()
     error = (chunked.float() - plain.float()).norm(dim=-1)
-    # If a layer adds little to the residual, as with untrained weights, rounding the sum alone exceeds the tolerance.
+    # Also allow for rounding in the residual addition. If a layer's contribution is small, as with untrained weights,
+    # that error alone would exceed the relative tolerance.
     rounding = torch.finfo(skeleton.torch_dtype).eps / 2 * plain.float().norm(dim=-1)
     wrong = (error > tolerance * moved.norm(dim=-1) + rounding + 1e-6) | ~error.isfinite()
     allowed = 0 if skeleton.torch_dtype == torch.float32 else _MAX_OUTLIER_FRACTION * len(plain)
@@ -460,10 +464,10 @@ def sample_output(passes: Passes) -> tuple[torch.Tensor, torch.Tensor] | None:
 
 
 def near(skeleton: Skeleton, got: torch.Tensor, expected: torch.Tensor, entered: torch.Tensor) -> bool:
-    """True if ``got`` matches ``expected`` up to rounding, for the input ``entered``."""
+    """Whether ``got`` matches ``expected`` up to rounding, relative to how much the layers changed their input ``entered``."""
     tolerance = _INT8_TOLERANCE if skeleton.dtype == "int8" else _TOLERANCE[skeleton.torch_dtype]
     rounding = torch.finfo(skeleton.torch_dtype).eps / 2 * expected.norm()
-    # The comparison is False for NaN.
+    # A NaN result makes this comparison false, and so counts as a mismatch.
     return bool((got - expected).norm() <= tolerance * (expected - entered).norm() + rounding)
 
 

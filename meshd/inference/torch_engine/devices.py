@@ -91,9 +91,10 @@ def first_line(error: Exception) -> str:
 
 @contextmanager
 def guarded(device: torch.device) -> Iterator[None]:
-    """Raise Busy if the GPU is out of memory, so that the session moves to a replica.
+    """Handle GPU errors that occur inside this ``with`` block.
 
-    After most other errors a driver rejects all further work of the process. The worker then exits, and its node starts another.
+    Running out of memory raises Busy, so that the session moves to a replica. After most other errors, the driver
+    rejects all further work from the process. The worker then exits, and its node starts a new one.
     """
     try:
         yield

@@ -284,7 +284,7 @@ class Norm:
         return cls(module.weight.to(device), module.variance_epsilon)
 
     def __call__(self, x: torch.Tensor) -> torch.Tensor:
-        wide = x.float()  # Convert once, rather than in each operator.
+        wide = x.float()  # Convert to float32 once here, so that each operator below does not have to.
         root = torch.addcdiv(self._epsilon, wide.square().sum(-1, True), self._width).rsqrt_()
         return torch.mul(wide, root, out=torch.empty_like(x)).mul_(self._weight)
 

@@ -194,7 +194,8 @@ class PackedState(SessionState):
             self._adopt(_copy(source.whole, 3, tokens, capacity))
         else:
             self.buffers = [held if held is None else _copy(held, 2, tokens, capacity) for held in source.buffers]
-        super().copy_from(source, tokens)  # This comes last, so that the state stays empty if memory runs out.
+        # The base class sets the session's length, so call it last. The state then stays empty if memory runs out.
+        super().copy_from(source, tokens)
 
     def shrink(self, tokens: int) -> None:
         """Truncate the session to ``tokens`` tokens, and shrink its buffers to fit (`worker.state.ShrinkingState`).

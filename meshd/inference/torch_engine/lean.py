@@ -23,7 +23,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 
-# This is torch's compiler package, which is replaced with a stub.
+# torch's compiler package is replaced with a stub, because it is slow to import and never used.
 _COMPILER: Final = "torch._dynamo"
 # transformers' masks import this submodule, which works without the rest of the compiler.
 _STANDALONE_SUBMODULE: Final = "torch._dynamo._trace_wrapped_higher_order_op"
@@ -56,7 +56,7 @@ class _StubLoader(Loader):
 
 
 class _LoadedAlready(Loader):
-    """Loader for a module that a nested import has already loaded."""
+    """An import loader that returns an existing module, for when a nested import has already loaded it."""
 
     def __init__(self, module: ModuleType) -> None:
         self._module = module
@@ -93,7 +93,7 @@ class _Finder(MetaPathFinder):
 
 
 def install() -> None:
-    """Use stubs for later imports in this process. Modules already imported are unchanged."""
+    """Install the import hook that replaces torch's unused modules with stubs. Modules already imported are unchanged."""
     if _FINDER not in sys.meta_path and not os.environ.get("MESHD_FULL_TORCH"):
         sys.meta_path.insert(0, _FINDER)
 
@@ -130,7 +130,7 @@ def _drop(name: str) -> None:
         del sys.modules[name]
         parent, _, child = name.rpartition(".")
         if parent:
-            # The real module looks itself up on its parent package while it loads.
+            # Remove the stub from its parent package too, or the real module would find it there while loading.
             vars(sys.modules[parent]).pop(child, None)
 
 

@@ -378,6 +378,7 @@ def _close(got: torch.Tensor, expected: torch.Tensor) -> bool:
 # order, so order and rounding match transformers' grouped matmuls.
 
 NAME: Final = "meshd_experts"
+# An expert's batch is padded to this many tokens on the CPU, because a single token would select another kernel.
 _MIN_ROWS: Final = 2
 # An expert processes at most this many tokens at a time, because larger batches change the kernels' summation order.
 _MAX_ROWS: Final = 32

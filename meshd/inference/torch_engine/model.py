@@ -45,6 +45,7 @@ from meshd.vocabulary import LayerRange
 # These config lists have one value per layer, which ``forward`` looks up by the stage-local layer number.
 PER_LAYER_SETTINGS: Final = ("layer_types", "no_rope_layers", "mlp_layer_types")
 _LAYER_INDEX_ATTRIBUTES: Final = ("layer_idx", "layer_id")
+# These vision and audio modules are removed from a model, because the torch engine handles only text.
 NON_TEXT_MODULES: Final = (
     "vision_tower",
     "visual",
@@ -366,7 +367,7 @@ def recomputes_past_limit(model: Any) -> bool:
 
 
 class _Reached(Exception):
-    """Aborts a pass once the wanted layer's input is captured."""
+    """Raised by a hook to stop the forward pass once the first layer's input has been captured."""
 
 
 class Passes:
@@ -401,7 +402,7 @@ class Passes:
         return self._ranges.limit if self._ranges is not None and recomputes_past_limit(self.skeleton.model) else None
 
     def count_as(self, length: int) -> None:
-        """Set the prompt length, the minimum text length that LongRoPE assumes for later rows."""
+        """Tell LongRoPE the prompt's full length, so that every chunk of the prompt uses the same rotary frequencies."""
         if self._ranges is not None:
             self._ranges.reached = length
 

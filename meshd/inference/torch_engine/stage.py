@@ -338,9 +338,9 @@ class TorchStage:
     # --- start --------------------------------------------------------------------------------------------------------
 
     def _decide_packing(self) -> bool:
-        """Return whether sessions can be packed into one batch, after testing the mode on the loaded layers.
+        """Test the loaded layers, and return whether several sessions can share one batch.
 
-        Raises ModelRefused if no mode gives correct results.
+        Raises ModelRefused if the results are wrong even with one session at a time.
         """
         skeleton = self._skeleton
         kind = skeleton.config.model_type
@@ -354,7 +354,8 @@ class TorchStage:
         self.warnings.append(why)
         determinism.use_plain(skeleton)
         self.packs = False
-        # Some recurrent layers accept only one row at a time once they have state.
+        # Try each way of caching until one gives correct results. The last runs one token at a time, which some
+        # recurrent layers require once they have state.
         for self._typed_caches, self._row_by_row in ((True, False), (False, False), (True, True)):
             if determinism.agrees(self._passes, self._chunks):
                 return False
@@ -465,7 +466,8 @@ class TorchStage:
         elif not determinism.steady_alone(self._skeleton.model if self._fused is None else self._fused):
             self._computed_rows = determinism.at_least_two
         trouble = determinism.trial(self, self._skeleton)
-        # Other operators may also round differently for a single row, so retry with padding.
+        # Operators other than matmuls may also round differently for a single token, so pad batches to two and test
+        # again.
         if trouble and self._widens:
             self._computed_rows = determinism.at_least_two
             trouble = determinism.trial(self, self._skeleton)
@@ -479,7 +481,7 @@ class TorchStage:
 
     @torch.inference_mode()
     def _measure_token_bytes(self, layers: LayerRange) -> int:
-        # Measure at the minimum buffer length. Fixed-size states are amortised over this many tokens.
+        # Measure with as many tokens as the smallest KV buffer holds. Any fixed-size state is averaged over them.
         n = self._skeleton.at_most(GRAIN_TOKENS)
         rows = torch.zeros(n, self.hidden_size, dtype=self._skeleton.torch_dtype)
         log = rows.nbytes // n if layers.end < self.num_layers else 0

@@ -202,15 +202,18 @@ def _entry_untrusted(name: str, fields: Any, base: int, size: int) -> TensorEntr
     return TensorEntry(name, dtype, shape, base + start, base + end)
 
 
-# --- placement --------------------------------------------------------------------------------------------------------
-# Names are resolved with transformers' own renamings (old spellings, fused experts), so Hub checkpoints load unchanged. Only
-# names and shapes are read. An absent, misshapen or unplaceable tensor raises `ModelRefused` naming file, tensor and layer. This
-# also detects architectures that cannot be sharded.
+# --- Assigning tensors to stages ---
+# Tensor names are resolved with transformers' own renamings (old spellings, fused experts), so Hugging Face checkpoints
+# load unchanged. Only names and shapes are read. A tensor that is missing, has the wrong shape or belongs to no stage
+# raises `ModelRefused`, which names the file, tensor and layer. This also detects architectures that cannot be sharded.
+#
+# Decoder submodules with the following names run before the first layer, so they belong to the first stage.
 
 BEFORE_LAYERS: Final = frozenset({
     "embed_tokens", "embeddings", "wte", "wpe", "embed_in", "word_embeddings", "word_embeddings_layernorm", "embed_positions",
     "project_in", "drop", "embed_dropout", "emb_dropout",
 })  # fmt: skip
+# Decoder submodules with these names run after the last layer, so only the last stage needs them.
 AFTER_LAYERS: Final = frozenset({
     "norm", "ln_f", "final_layer_norm", "final_layernorm", "final_norm", "norm_f", "layer_norm", "embedding_norm", "project_out",
 })  # fmt: skip
@@ -222,7 +225,7 @@ class ModelParts:
 
     decoder: Any  # This module's child named ``layers_name`` holds the layers.
     layers_name: str
-    layers_path: str  # This is a dotted module path with a trailing dot.
+    layers_path: str  # The layers' tensor names start with this prefix, such as "model.layers.".
     embedding_path: str
     head_path: str | None
     decoder_path: str

@@ -60,18 +60,22 @@ from meshd.system.process import Child
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId
 
 _STALLED_S: Final = 300.0  # A load fails after this long without progress. No tensor takes this long to page in.
-# If a loading worker uses the CPU for this long without reporting progress, its progress is advanced by one percent.
+# While a loading worker uses the CPU without reporting progress, its progress is advanced by one percent at this
+# interval, so that the load does not appear stalled.
 _SILENT_STEP_S: Final = 10.0
 # A worker counts as computing if it uses this much CPU time per interval. Heartbeats alone use far less.
 _MIN_ACTIVE_CPU_S: Final = 0.05
 _ELEMENT_BYTES: Final = {"int8": 1, **WIRE_BYTES}
 _PIECE_BYTES: Final = 16 * MB  # Logged hidden states are read from the worker in messages of at most this size.
 _MAX_ELEMENT_BYTES: Final = 4  # An element of a hidden state takes at most this many bytes.
-# Threads may spin this many times longer if the worker adapts its thread count to other programs (`threads.py`).
+# OpenMP threads busy-wait this many times longer before sleeping if the worker reduces its thread count under CPU
+# contention (`threads.py`).
 _ADAPTING_SPINS: Final = 10
-# Threads spin this many times longer in an embedding model, whose operators each process hundreds of rows.
+# OpenMP threads busy-wait this many times longer in an embedding model, whose operators each process hundreds of
+# tokens.
 _EMBEDDER_SPINS: Final = 30
-# Threads spin this many times longer for an unsharded model, because no other stage needs the core and waking is slow.
+# OpenMP threads busy-wait this many times longer for an unsharded model. No other stage needs the core, and waking a
+# sleeping thread is slow.
 _WHOLE_MODEL_SPINS: Final = 10
 # After its socket closes, a worker gets this long to exit before it is killed.
 _EXIT_GRACE_S: Final = 1.0
@@ -88,8 +92,8 @@ class WorkerOptions:
     """
 
     dtype: str = "auto"
-    threads: int = 0  # This is the number of compute threads. 0 means as many of `cores` as are free.
-    cores: int = 0  # This is the number of available CPU cores. 0 means that it is detected.
+    threads: int = 0  # The worker uses this many compute threads. 0 means one for each of the `cores` that is free.
+    cores: int = 0  # The worker may use this many CPU cores. 0 means that the number is detected.
     deterministic: bool = True
     prepack: str = "auto"
     kernels: str = "auto"
@@ -110,7 +114,8 @@ class WorkerOptions:
     warnings: tuple[str, ...] = ()  # These are shown together with the worker's own warnings.
     embeds: bool = False  # If set, the model is an embedding model.
     disk_bytes_per_s: float = 0.0  # If non-zero, the weights stay on a disk of this speed instead of being loaded.
-    missed_share: float = 1.0  # This fraction of the weights read per token is expected not to be in memory.
+    # When weights are streamed from disk, this fraction of them is expected to miss the in-memory cache for each token.
+    missed_share: float = 1.0
 
 
 def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: WorkerOptions) -> messages.WorkerConfig:
@@ -120,10 +125,12 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
         kv_bytes = min(kv_bytes, _left_bytes(spec, layers, options, options.memory_bytes))
         # Copying weights makes torch faster, but KV space for the full context and a small batch has priority.
         private_bytes = max(0, kv_bytes - max(kv_bytes_for(spec, layers, spec.context), kv_bytes // 4))
-    if options.disk_bytes_per_s:  # A few tensors cannot stay on disk and need memory.
+    # When streaming from disk, allow half of the KV budget for the few tensors that must stay in memory.
+    if options.disk_bytes_per_s:
         private_bytes = kv_bytes // 2
     return messages.WorkerConfig(
-        folder=str(folder.absolute()),  # `resolve` would block the event loop on disk access.
+        # `absolute` is used because `resolve` would access the disk and block the event loop.
+        folder=str(folder.absolute()),
         layers=layers,
         dtype=options.dtype,
         threads=options.threads or options.cores or device.cores(),
@@ -300,7 +307,8 @@ class WorkerClient(ABC):
     def _notify(self, notice: Packed) -> None:
         if not self._alive:
             return
-        with contextlib.suppress(MeshdError):  # If a drop notice is lost, the session is later evicted as idle.
+        # Losing a notification is tolerable. For example, a session that is never dropped is later evicted as idle.
+        with contextlib.suppress(MeshdError):
             self._link.call(notice.message(), _nothing)
 
     async def _call(self, message: Message) -> Message:
@@ -385,7 +393,8 @@ class WorkerEngine(WorkerClient):
         except LinkLost:
             raise EngineFailed(f"the engine worker is gone: {self._why()}") from None
         except trio.Cancelled:
-            with contextlib.suppress(MeshdError):  # The worker finishes the load despite the cancellation.
+            # The worker finishes the load despite the cancellation, so tell it to unload the model afterwards.
+            with contextlib.suppress(MeshdError):
                 link.call(messages.Unload().message(), _nothing)
             raise
         return ColocatedEngine(self, link, _info(spec, config, loaded, self._info.generation, ()))
@@ -574,11 +583,11 @@ async def _load(
 def _environment(config: messages.WorkerConfig, spins: int) -> dict[str, str]:
     """Return the worker's environment. The math libraries read it at import, so it cannot be set later."""
     threads = str(config.threads)
-    # A worker that runs from disk needs the cores for its reader threads.
+    # A worker that streams from disk gets no extra busy-waiting, because its reader threads need the cores.
     adapting = config.adapts and device.core_wait_s() > 0.0 and not config.from_disk
     return {
-        # Spinning threads take CPU time from the daemon and from other workers. The measured 90th-percentile latency
-        # was 137 ms instead of 20.
+        # Waiting threads sleep, because spinning takes CPU time from the daemon and from other workers. Spinning raised
+        # the measured 90th-percentile latency from 20 ms to 137 ms.
         "OMP_WAIT_POLICY": "PASSIVE",
         "GOMP_SPINCOUNT": os.environ.get("GOMP_SPINCOUNT", str(spins * (_ADAPTING_SPINS if adapting else 1))),
         "OMP_NUM_THREADS": threads,
@@ -587,8 +596,9 @@ def _environment(config: messages.WorkerConfig, spins: int) -> dict[str, str]:
         "HF_HUB_OFFLINE": "1",
         "TRANSFORMERS_OFFLINE": "1",
         "PYTHONUNBUFFERED": "1",
-        # Every token reads all weights, which with 4 KB pages costs a page walk every 64 cache lines. With copied
-        # weights in 2 MB pages, decode was 1.2 to 1.8 times as fast in a virtual machine, for 1 % more memory.
+        # Make malloc use huge pages. Every token reads all weights, which with 4 KB pages costs a page walk every 64
+        # cache lines. With copied weights in 2 MB pages, decode was 1.2 to 1.8 times as fast in a virtual machine, for
+        # 1 % more memory.
         "GLIBC_TUNABLES": ":".join(filter(None, (os.environ.get("GLIBC_TUNABLES"), "glibc.malloc.hugetlb=1"))),
     }
 

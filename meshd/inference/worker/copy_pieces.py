@@ -23,6 +23,7 @@ from meshd.inference.worker.copying_stage import Bytes, StateFormat, StateRows
 from meshd.links.codec import unpack_untrusted
 from meshd.vocabulary import LayerRange, SessionId
 
+# Each chunk starts with a SHA-256 hash of this size.
 _HASH_BYTES: Final = 32
 _ENCODER: Final = msgpack.Encoder()
 
@@ -69,7 +70,7 @@ class PieceFormat:
         return Exported(position, self._sealed(ask.session, ask.part, rows) if size else b"", layer)
 
     def _sealed(self, session: SessionId, layers: LayerRange, rows: StateRows) -> bytes:
-        """Encode a piece and prefix it with its SHA-256 hash.
+        """Encode a chunk of KV data, and prefix it with its SHA-256 hash.
 
         Memory views are encoded directly, so the data is copied only once.
         """

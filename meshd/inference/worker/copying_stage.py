@@ -41,7 +41,7 @@ class StateFormat(Protocol):
         ...
 
     def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:
-        """Return the KV bytes per position and the snapshot size of each layer."""
+        """Return each layer's bytes of KV per token and bytes of recurrent state."""
         ...
 
     def windows(self, layers: LayerRange, /) -> dict[int, int]:
@@ -49,7 +49,7 @@ class StateFormat(Protocol):
         ...
 
     def is_finite(self, rows: StateRows, /) -> bool:
-        """Whether all values are finite: a NaN could reach other sessions through a shared pool."""
+        """Whether the replicated data holds only finite values. A NaN could corrupt other sessions that share the KV pool."""
         ...
 
 

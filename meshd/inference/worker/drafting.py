@@ -10,10 +10,12 @@ from meshd.inference.engine import MAX_DRAFTS, Choice, Ran, Run
 from meshd.inference.worker.stage import Array, Drafter
 from meshd.vocabulary import SessionId
 
-# The ``--context`` value that a warning suggests is rounded down to a multiple of this many tokens. A shorter context
-# would be useless.
+# If the draft head does not fit in memory, a warning suggests a smaller ``--context``, rounded down to a multiple of
+# this many tokens. Nothing is suggested below this length, which would be useless.
 _CONTEXT_STEP: Final = 1024
-MAX_ACCEPTED_PER_CHAIN: Final = MAX_DRAFTS  # A chain of draft tokens is restarted after this many have been accepted.
+# After this many consecutive draft tokens are accepted, the draft head restarts from the main model's hidden state,
+# because its own hidden states drift.
+MAX_ACCEPTED_PER_CHAIN: Final = MAX_DRAFTS
 
 
 @dataclass(slots=True)

@@ -64,9 +64,9 @@ _EWMA_WEIGHT = 0.3  # The newest prefill chunk has this weight in the moving ave
 _LONG_PREFILL_TOKENS = 1024
 # Heartbeats list this many recent KV pool resizes, because the daemon reads them only once a second.
 _REPORTED_RESIZES = 16
-# At most this many calls without a session may be queued.
+# At most this many stateless calls (`Embed`, `Forward` and `LmHead`) may be queued.
 _MAX_STATELESS = 16
-# Such a call may have at most this many tokens, if the model's context length is unknown.
+# A stateless call may have at most this many tokens, if the model's context length is unknown.
 _MAX_STATELESS_ROWS = 8192
 
 
@@ -85,7 +85,7 @@ class Answers(Protocol):
 
 @dataclass(slots=True)
 class _Running:
-    """A run that has been received but not yet completed."""
+    """A compute request (`Run`) in progress, together with the output collected for it so far."""
 
     run: Run
     rows: Array
@@ -139,7 +139,8 @@ class Loop:
         self._gpus = stage.gpus if isinstance(stage, OffloadingStage) else None
         self._report_gpus()
         self._clock = clock
-        self._ends = stage.num_layers  # A run that ends at this layer samples tokens.
+        # A layer range that ends at this number includes the output head, and so can sample tokens.
+        self._ends = stage.num_layers
         self._codec = codec
         self._sampler = sampler
         self._head: HeadDrafting | None = None
@@ -184,7 +185,10 @@ class Loop:
         return bool(self._runs or self._stateless)
 
     def idle_s(self) -> float:
-        """Return the seconds for which the loop has had no sessions and no work, counted from when this first saw it idle."""
+        """Return how many seconds the worker has had no sessions and no work.
+
+        The time counts from the first call of this method that found the worker idle.
+        """
         if self.busy or self._sessions:
             return 0.0
         if self._idle_since is None:
@@ -207,7 +211,7 @@ class Loop:
     def receive(self, arrivals: Sequence[WorkerCall | Withdrawn]) -> None:
         """Queue the calls that need computation, and reply to the others at once."""
         for are_runs, alike in groupby(arrivals, _is_run):
-            # Replies to precomputed runs are sent in one write.
+            # A step that was precomputed is answered immediately. Buffer those replies, and send them in one write.
             with self._answers.corked() if are_runs else nullcontext():
                 for arrival in alike:
                     if isinstance(arrival, Withdrawn):
@@ -226,10 +230,10 @@ class Loop:
         return self._window.wait_s(self._clock(), self._batcher.decoding) if self._runs else 0.0
 
     def export_within_pass(self) -> None:
-        """Serve the KV export calls that do not need to wait for the current pass.
+        """Serve the KV export calls that do not need to wait for the current forward pass.
 
-        A pass that reads weights from disk is long and mostly waits for I/O. That time is used to send the KV with
-        which the request moves back to an in-memory engine.
+        A pass that streams weights from disk is slow and mostly waits for I/O. Exporting the KV cache meanwhile lets
+        the request migrate back to an in-memory engine sooner.
         """
         if self._from_disk and self._copies is not None:
             self.receive(self._answers.take_early(self._copies.is_safe_within_pass))
@@ -328,7 +332,8 @@ class Loop:
         self._most_bytes = max(self._most_bytes, vitals.kv_used)
         vitals.kv_total = self._ledger.budget_bytes
         held_bytes = self._ledger.held_bytes
-        if held_bytes < vitals.kv_held - _TRIM_BYTES:  # Another engine on this node may claim the freed memory at once.
+        # Return freed memory to the OS now, because another engine on this node may allocate it immediately.
+        if held_bytes < vitals.kv_held - _TRIM_BYTES:
             system.trim_heap()
         vitals.kv_held = held_bytes
         vitals.kv_kept = self._ledger.kept_bytes
@@ -469,7 +474,8 @@ class Loop:
         prefix = opening.prefix(self._facts, self._stage.block_rows)
         prefix = replace(prefix, row_exact=self._row_exact and (is_only_hop or opening.cuts_anywhere))
         most = usable_tokens(opening.ids)
-        # The prompt's last token must be recomputed, and this stage can only recompute its whole prefill block.
+        # The prompt's last token must always be recomputed. This stage cannot resume inside a prefill block, so round
+        # the reusable length down to a block boundary.
         if not self._stage.splits_blocks:
             most = prefix.computed(most).tokens
         have, lost = self._sessions.begin(
@@ -532,7 +538,8 @@ class Loop:
         if call.message.kind == Restore.KIND:
             self._ahead.discard_all()
         self._answers.reply(call.number, kept.answer(call.message, self._clock()))
-        # Evict cached weights now, because there may be no later step to do it.
+        # The stored KV may need memory that cached weights occupy. Evict them now, because no later step may come to do
+        # it.
         if self._from_disk and call.message.kind == StorePiece.KIND:
             self._ledger.settle()
 
@@ -617,7 +624,7 @@ class Loop:
         running = self._runs[piece.tag]
         run = running.run
         start = run.start + piece.first
-        # Reserve for all remaining rows: memory is granted before the first chunk or not at all.
+        # Reserve KV memory for all remaining tokens, so that a prefill cannot run out of memory after its first chunk.
         session = self._sessions.open(
             run.session,
             run.layers,
@@ -632,7 +639,8 @@ class Loop:
         turn_prompt_len = run.schedule.turn_prompt_len(start)
         session.final, session.latest = run.start + run.n - run.guessed if run.guessed else MAX_POSITION, None
         facts = run.prompt_len, run.spans, session.final
-        # An abort rolls back the whole step, so it would cost the other runs of a batch their work.
+        # Only a step that consists of draft tokens and is alone in its batch may be aborted. An abort rolls back the
+        # whole batch, which would waste other requests' work.
         may_abort = alone and 0 < run.n <= run.guessed
         unwanted = (lambda: self._answers.withdrawn(piece.tag)) if may_abort else None
         return Item(session.state, start, piece.n, piece.emit, turn_prompt_len, rows, *facts, unwanted=unwanted)

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 _HUGE_PAGE_BYTES: Final = 2 << 20
-_PAGE: Final = mmap.PAGESIZE  # The page size varies. A Raspberry Pi 5 uses 16 KB.
+_PAGE: Final = mmap.PAGESIZE  # The page size is queried because it is not always 4 KB. A Raspberry Pi 5 uses 16 KB.
 # This bit of a /proc/self/pagemap entry is set if the page is in RAM.
 _PRESENT: Final = 1 << 63
 # A region becomes a huge page only if this fraction of it is resident, because a sparser one would waste memory.
@@ -55,7 +55,10 @@ def _madvise() -> Any:
 
 
 def _blocks(line: str) -> range:
-    """Return the huge page addresses of a private, writable, anonymous mapping."""
+    """Return the start addresses of the aligned 2 MB regions in the mapping on one ``line`` of /proc/self/maps.
+
+    The result is empty unless the mapping is private, writable and anonymous.
+    """
     fields = line.split()
     if "w" not in fields[1] or "p" not in fields[1] or (len(fields) > 5 and fields[5] != "[heap]"):
         return range(0)

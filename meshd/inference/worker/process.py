@@ -49,11 +49,14 @@ _NICE = 5  # A worker normally runs at this nice level, so that the daemon's hea
 # A worker that yields to the device owner's programs runs at this nice level, which leaves it 6 % of a contended core.
 # At 19, a long step would look like a hang.
 _YIELDING_NICE = 12
+# A background worker runs at this nice level, so that it gets only the CPU time that other workers leave free.
 _BACKGROUND_NICE = 19
+# Load progress is sent to the daemon at most this often.
 _MIN_REPORT_INTERVAL_S = 0.1
 # A slow load reports even small progress at this interval. After a longer gap, the daemon would start to estimate it.
 _MAX_REPORT_INTERVAL_S = 3.0
-_OOM_SCORE = "800"  # The OOM killer should pick the worker, because the node can survive losing it but not the daemon.
+# This oom_score_adj makes the OOM killer pick the worker first. The node survives losing a worker, but not its daemon.
+_OOM_SCORE = "800"
 
 
 def serve(
@@ -99,7 +102,8 @@ class _Worker:
         self._load = load
         self._governor: ThreadGovernor | None = None
         self._threads = 1
-        self.vitals = Vitals(time.perf_counter)  # time.monotonic has a resolution of only 16 ms on Windows.
+        # perf_counter is used because time.monotonic has a resolution of only 16 ms on Windows.
+        self.vitals = Vitals(time.perf_counter)
         # Exit as soon as the daemon is gone: the work is useless, and the next worker needs the memory.
         self.link: HostLink = HostLink(
             system.worker_socket(socket),
@@ -115,7 +119,8 @@ class _Worker:
         used_before_s = time.thread_time()
         try:
             config = messages.WorkerConfig.read_untrusted(call.message)
-            # An engine that runs from disk loads while requests are running, and must not take CPU time from them.
+            # An engine that runs from disk lowers its priority before loading, because other engines are serving
+            # requests meanwhile.
             if config.from_disk:
                 _lower_priority(config)
             stage, loaded = self._load(self._begin_threads(config), _Progress(link, call.number))
@@ -124,7 +129,9 @@ class _Worker:
         except Exception as error:  # noqa: BLE001  # Every load error is reported to the daemon.
             link.fail(call.number, error if isinstance(error, MeshdError) else _failure(error))
             _wait_for_end(link)
-        if self._governor:  # If the load never waited for a core, the first prompt can use all cores.
+        # Count the load as a sample of CPU contention, so that on an idle machine the first prompt already uses all
+        # cores.
+        if self._governor:
             self._governor.record(time.monotonic(), time.thread_time() - used_before_s)
         # In-memory engines load at normal priority, because the cluster is waiting for them and a busy program would
         # slow them severely.
@@ -259,7 +266,8 @@ def _colocated(load: Load, config: messages.WorkerConfig, link: WorkerLink, host
     It never precomputes its next step, because after the last draft token that would delay the main model's
     verification.
     """
-    # Chunks are kept small, because the main model's next step must wait for a running chunk.
+    # The draft model prefills in small chunks, because the main model's next step must wait for the current chunk to
+    # finish.
     config = structs.replace(config, prefill_rows=BLOCK_ROWS)
     stage, loaded = load(config, lambda _part: host.advance())
     loop, _ = _loop(stage, loaded, link, config, Vitals(time.perf_counter), may_run_ahead=lambda: False)

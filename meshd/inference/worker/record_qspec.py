@@ -58,13 +58,16 @@ from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 # A recording waits this long for the lock. An interrupted recording holds it until its current layer is finished.
 _LOCK_WAIT_S: Final = 600.0
-_TOP_CANDIDATES: Final = 8  # This many top tokens are tracked, because noise may reorder them.
-# The top token is verified only if its logit leads by at least this multiple of the change that noise causes.
+# This many of the most likely tokens are tracked per position, to measure how far rounding noise shifts their logits.
+_TOP_CANDIDATES: Final = 8
+# A node must reproduce the reference's top token only if that token's logit leads by at least this multiple of the
+# shift that rounding noise causes.
 _SHIFT_FACTOR: Final = 2.0
 # The output head processes at most this many tokens at once, because one token's logits may take a megabyte.
 _HEAD_ROWS: Final = 48
 _PART_BYTES = 256 * MB  # Progress is saved after each group of layers with about this many bytes of weights.
 _NICE: Final = 5  # Recording runs at this nice level, so that serving requests takes priority.
+# With ``--background``, recording runs at this nice level instead.
 _BACKGROUND_NICE: Final = 19
 # The OOM killer should pick this process, which can resume, rather than an engine, which would lose its requests.
 _OOM_SCORE: Final = "1000"
@@ -162,7 +165,8 @@ class Recording:
             if not np.isfinite(part).all():
                 raise ModelRefused(f"the model's own residual before layer {boundary} is not finite")
             self.writer.residual(number, boundary, row_bytes(part))
-        # Later hashes are dropped, because a recomputed boundary may differ in its last bits.
+        # Drop the hashes of later layers, because they were computed from an input that may now differ in its last
+        # bits.
         self._hashes[boundary:] = [self._hash(boundary)]
         self._notes.write_text("".join(f"{hashed}\n" for hashed in self._hashes))
 
@@ -304,7 +308,8 @@ def _fill(
     spec = share.spec
     layers = share.layers
     rankings = []
-    # The last layer is always recomputed, because the head is loaded with it.
+    # Resume after the last recorded layer. The final layer is always recomputed, because the output head is loaded
+    # together with it.
     done = max(recording.boundaries - 1, 0)
     begin = max(piece.start for piece in share.pieces(LayerRange(0, layers.end)) if piece.start <= done)
     if begin < layers.start:
@@ -320,7 +325,8 @@ def _fill(
         for here in share.pieces(held):
             items = [Item(stage.state(here), 0, len(part), len(part), len(part), part) for part in rows]
             rows = stage.step(here, items, logits=False)
-            # Boundaries inside an indivisible range get filler rows, because no shard begins or ends there.
+            # If several layers must run together, their final output is also stored as filler for the boundaries
+            # between them. No shard begins or ends there.
             for boundary in range(here.start + 1, here.end + 1):
                 recording.put(boundary, rows)
             progress(here.end - layers.start)
@@ -491,7 +497,7 @@ def main(arguments: list[str]) -> int:
     given = parser.parse_args(arguments)
     system.lower_priority(_BACKGROUND_NICE if given.background else _NICE)
     if given.background:
-        # If this fails, the recording slows only an engine that yields to the owner's programs.
+        # A failure can be ignored, because recording then slows only engines that run at a reduced priority themselves.
         with contextlib.suppress(OSError):
             system.lower_session_priority(_BACKGROUND_NICE)
     with contextlib.suppress(OSError):

@@ -21,7 +21,8 @@ ARRAY_DTYPES: Final = {"bf16": np.dtype("<u2"), "fp16": np.dtype("<f2"), "fp32":
 """The numpy dtype for each wire dtype."""
 
 _SIGN: Final = np.uint16(0x8000)
-# Positive floats sort in the same order as their bit patterns.
+# This holds `MAX_ACTIVATION` as bfloat16 bits. Magnitudes can be compared as integers, because positive floats sort in
+# the same order as their bit patterns.
 _MAX_ACTIVATION_BF16: Final = np.float32(MAX_ACTIVATION).view(np.uint32) >> np.uint32(16)
 
 

@@ -19,9 +19,9 @@ from meshd.inference.worker.stage import Array, Stage
 from meshd.inference.worker.state import State
 from meshd.vocabulary import SessionId
 
-# After an unpredictable step, precomputation pauses until each concurrent session has done about this many ordinary
-# steps. A step is unpredictable if it has draft tokens or covers only some layers. Such steps would narrowly miss every
-# batch that starts early.
+# Precomputation pauses for about this many steps per session after a step that it cannot predict, meaning one with
+# draft tokens or for only some layers. Otherwise batches would start just before such steps arrive, and always make
+# them wait.
 COOLDOWN_STEPS: Final = 4
 
 
@@ -60,7 +60,7 @@ class RunAhead:
         self._steps_until_calm = 0
 
     def answered(self, run: Run, ran: Ran) -> None:
-        """Record the result of a session's last queued run."""
+        """Record the token that a session's last queued step sampled, so that its next step can be precomputed."""
         draws_one = run.layers.start == 0 and len(ran.choices) == 1
         if draws_one and not (run.guessed or ran.drafts):
             self._steps_until_calm = max(0, self._steps_until_calm - 1)

@@ -34,7 +34,7 @@ from meshd.inference.pictures import Spans, cut_after
 
 Tag = TypeVar("Tag", bound=Hashable)
 
-# This is the default size of a prefill block, in tokens.
+# By default, prefill is computed in aligned blocks of this many tokens.
 BLOCK_ROWS: Final = 32
 # Prefill chunks are sized to delay other requests by about this long. With half the value, a slow device reads all
 # weights twice as often, which was measured as 1.5 times the work.
@@ -112,7 +112,7 @@ class _Waiting(Generic[Tag]):
 
 @dataclass(slots=True)
 class Batcher(Generic[Tag]):
-    """The run queue. ``tag`` identifies a run; runs of one ``session`` stay in order."""
+    """A queue of compute requests (runs) that forms batches from them. The runs of one session stay in order."""
 
     limits: BatchLimits = field(default_factory=BatchLimits)
     # Sessions with queued runs are ordered least recently served first.
@@ -182,7 +182,8 @@ class Batcher(Generic[Tag]):
         """
         most = self.limits.prefill_rows if prefill_rows is None else min(prefill_rows, self.limits.prefill_rows)
         heads = [(session, runs[0]) for session, runs in self._sessions.items()]
-        if self.limits.max_batch == 1:  # Decode steps and prefill chunks take turns.
+        # With a batch size of 1, serve only the least recently served session, so that decode and prefill take turns.
+        if self.limits.max_batch == 1:
             del heads[1:]
         short = [(session, run) for session, run in heads if run.left <= self.limits.short_rows]
         long = [(session, run) for session, run in heads if run.left > self.limits.short_rows]
@@ -236,18 +237,23 @@ class Batcher(Generic[Tag]):
 # alternate and no stage idles. With unequal micro-batches, each stage would wait for the other half of the time, so the
 # larger one defers some steps to the smaller one. Times are in seconds.
 
-# A batch waits at most this fraction of a step's duration for sessions that pass through no other stage.
+# If this node is the only pipeline stage, a batch waits at most this fraction of a decode step's duration for more
+# sessions to join.
 DIRECT_WAIT_FRACTION: Final = 0.1
-# A batch waits at most this fraction of a step for sessions that return through other stages. Once a batch has split it
-# stays split, and each part costs nearly as much as the whole. With SmolLM2 on two stages and two cores, 8 sessions of
-# 48 tokens took 150 batches with this value at 0.1 and `ARRIVAL_GAP_FRACTION` at 0.03. They took 115 with the current
-# values (the minimum is 96), for 1.16 times the throughput. A single-stage route gained nothing from waiting longer.
+# In a pipeline of several stages, a batch waits at most this fraction of a decode step's duration for more sessions to
+# join. Waiting pays off because a batch that has split stays split, and each part costs nearly as much as the whole.
+#
+# With SmolLM2 on two stages and two cores, 8 sessions of 48 tokens took 150 batches with this value at 0.1 and
+# `ARRIVAL_GAP_FRACTION` at 0.03. They took 115 with the current values (the minimum is 96), for 1.16 times the
+# throughput. A single-stage route gained nothing from waiting longer.
 PIPELINE_WAIT_FRACTION: Final = 0.25
-ARRIVAL_GAP_FRACTION: Final = 0.12  # A batch counts as complete after this fraction of a step without an arrival.
+# A batch stops waiting once no new step has arrived for this fraction of a decode step's duration.
+ARRIVAL_GAP_FRACTION: Final = 0.12
 HISTORY_TICKS: Final = 3  # The expected batch size is estimated from this many recent batches.
 GONE_AFTER_STEPS: Final = 4.0  # Decoding counts as finished when no batch has run for this many step durations.
 # The newest sample has this weight in the moving averages of step time and round-trip time.
 EWMA_WEIGHT: Final = 0.2
+# The time of the last reply, from which round trips are measured, is kept for at most this many sessions.
 _MAX_TRACKED_SESSIONS: Final = 1024
 
 
@@ -287,7 +293,9 @@ class BatchWindow:
         """Record a finished batch in which ``sessions`` decoded. ``alone`` is true if it contained no prefill chunk."""
         self._ticks.append(frozenset(sessions))
         self._ended, self._waits_since = now, None
-        if self._left_behind and self._step_s is not None:  # Wait as if the smaller micro-batch had begun to arrive.
+        # Some steps were deferred to even out two micro-batches. Treat them as new arrivals, so that they wait for the
+        # smaller micro-batch instead of running alone.
+        if self._left_behind and self._step_s is not None:
             self._first = self._newest = now + ARRIVAL_GAP_FRACTION * self._step_s
         self._left_behind = False
         if sessions and alone:

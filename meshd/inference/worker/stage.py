@@ -36,8 +36,8 @@ class Item:
     expected: int = 0
     spans: Spans = ()  # These spans locate the prompt's images.
     final: int = MAX_POSITION
-    # This callback is set for draft tokens, and returns True once they are cancelled. The stage may then abort by
-    # raising.
+    # For a step of draft tokens, this callback returns True once the step is cancelled. The stage may then abort the
+    # computation by raising an exception.
     unwanted: Callable[[], bool] | None = None
 
     @property
@@ -107,8 +107,8 @@ class Stage(Protocol):
     def runs_ahead(self) -> bool:
         """Whether a session's next decode step is worth computing before it is requested.
 
-        The stage must support rollback. Extra tokens in a batch must also be expensive enough that speculative
-        decoding, which discards the precomputed step, is rarely used.
+        The stage must be able to roll that step back. Speculative decoding, which discards the precomputed step, must
+        also be rare, as it is where extra tokens in a batch are expensive.
         """
         ...
 
@@ -198,10 +198,11 @@ class PooledStage(Protocol):
         """
 
     def limit_caches(self, limit_bytes: int, standby_bytes: int, memory_bytes: int) -> None:
-        """Limit the total size of the pool's states to ``limit_bytes``, without resizing the pool.
+        """Limit the total size of the KV states in the pool to ``limit_bytes``, without resizing the pool now.
 
-        The pool grows into the last ``standby_bytes`` of the limit, or beyond it, only if its tokens require that.
-        Weights read from disk may use the part of ``memory_bytes`` that the pool does not.
+        The last ``standby_bytes`` of that limit are meant for replicated KV caches, so the pool grows into or beyond
+        them only if its tokens would not fit otherwise. Weights streamed from disk may be cached in the part of
+        ``memory_bytes`` that the pool does not use.
         """
 
     def shrink_to_limit(self) -> None:

@@ -19,6 +19,7 @@ CONTENTION_THRESHOLD: Final = 0.3
 CONTENTION_GRACE_S: Final = (
     0.6  # Threads are dropped only after contention has lasted this long, because tolerating a short burst is cheaper.
 )
+# After dropping threads, the engine waits between these two times before it tries to add one again.
 INITIAL_BACKOFF_S: Final = 1.0
 MAX_BACKOFF_S: Final = 30.0
 _STABLE_AFTER_S: Final = 3.0  # Adding a thread counts as successful if it is kept for this long.
@@ -36,7 +37,7 @@ class ThreadGovernor:
         self._most = most
         self._waited_s, self._waited_before_s = waited_s, waited_s()
         self._computed_s = self._crowded_s = 0.0
-        # This is the backoff before adding a thread again. It doubles after each failed attempt.
+        # The engine waits this long before adding a thread again. The wait doubles after each failed attempt.
         self._pause_s = INITIAL_BACKOFF_S
         self._tried_at = self._try_at = self._decided_at = -math.inf
 
@@ -47,7 +48,7 @@ class ThreadGovernor:
             return self.threads
         before_s, self._waited_before_s = self._waited_before_s, self._waited_s()
         waiting = (self._waited_before_s - before_s) / self._computed_s
-        # Below this level, dropping a thread would cost more than the waiting.
+        # Waiting counts as contention only if it costs more than dropping a thread would.
         is_crowded = waiting >= max(CONTENTION_THRESHOLD, 1 / self.threads)
         self._crowded_s = self._crowded_s + self._computed_s if is_crowded else 0.0
         just_tried, self._computed_s = self._tried_at >= self._decided_at, 0.0

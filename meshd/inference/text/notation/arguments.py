@@ -25,6 +25,7 @@ STRINGS: Final = {KEYS[0]: f"{FIRST}<&\n{FIRST}", KEYS[1]: LAST}
 _BLANK: Final = ToolFormat("", "", "", "")
 # This matches a sample call's arguments together with the parentheses or braces around them.
 _BRACKETS: Final = re.compile(rf"[({{][^({{]*?{KEYS[0]}.*?{LAST}['\"]?\s*[)}}]", re.DOTALL)
+# This regex captures an argument name that has no spaces or markup in it.
 _PLAIN_KEY: Final = r"(?P<key>[\w.$-]{1,128}+)"
 # This matches the start of an XML attribute, up to its opening quote, at the end of a text.
 _ATTRIBUTE: Final = re.compile(r' \w+="\Z')

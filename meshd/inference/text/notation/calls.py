@@ -25,9 +25,9 @@ _LIST_START: Final = re.compile(r"\s*(```json)?\s*(\[)?\Z")
 
 @dataclass(frozen=True, slots=True)
 class RenderedCalls:
-    """Sample tool calls as a template renders them, with placeholders for names and ids.
+    """Sample tool calls as a chat template renders them, with placeholders for tool names and call ids.
 
-    A sample is empty if the template rejects it.
+    ``one`` and ``two`` hold a single call and two parallel calls. A sample is empty if the template rejects it.
     """
 
     one: str
@@ -62,7 +62,11 @@ def format_candidates(calls: RenderedCalls) -> Iterator[ToolFormat]:
 
 
 def _layout(calls: RenderedCalls, begin: int, end: int) -> _Layout:
-    """Split the markup before ``begin`` and after ``end`` of a single call into per-call and per-section parts."""
+    """Work out which markup encloses each tool call, and which encloses the whole list of calls.
+
+    ``begin`` and ``end`` locate the call's body in the sample with one call, which is compared with the sample with
+    two.
+    """
     before = calls.one[:begin]
     after = calls.one[end:]
     if calls.two.count(LAST) < 2:
@@ -135,7 +139,8 @@ def _with_headers(calls: RenderedCalls, guess: ArgumentSyntaxCandidate, name_at:
     after_name = calls.one[name_at + 1 : guess.span[0]]
     form = _forced(guess.form, layout, NAME_SLOT + after_name)
     form, before_name = _with_opener(form, layout, calls.separator)
-    # A grammar can enforce arguments only as JSON, which models generate best inside a JSON call object.
+    # A grammar can constrain arguments only if they are JSON. A forced call therefore uses the form {"name": ...,
+    # "arguments": ...}, in which models generate JSON arguments most reliably.
     if form.parameter and form.opener and form.bare and form.closer:
         form = replace(form, head=JSON_CALL_HEAD, tail="}", around=(f"{form.opener}\n", f"\n{form.closer}"))
         form = replace(form, joint=None if form.joint is None else "\n")

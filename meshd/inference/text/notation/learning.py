@@ -34,7 +34,8 @@ from meshd.inference.text.tool_parser import MessageParser
 
 # These sample arguments test how a template renders special characters and nested values.
 _NESTED_ARGUMENTS: Final = {KEYS[0]: '\n é "a"\n', KEYS[1]: {"a": [1, {"b": True}]}}
-_LABEL: Final = re.compile(r"^(.{4,40}:)\s*\Z", re.MULTILINE)  # This matches labels such as "Observation:".
+# This matches a plain-text label that introduces a tool result, such as "Observation:".
+_LABEL: Final = re.compile(r"^(.{4,40}:)\s*\Z", re.MULTILINE)
 # This id tests whether a template accepts tool-call ids of more than nine characters.
 _LONG_ID: Final = "call_of_more_than_nine_letters"
 # These limits bound the size of an inferred tool-call format, because templates are untrusted and the daemon searches
@@ -130,9 +131,10 @@ class _Learner:
             self._call_end = "" if ends_each_call else last
 
     def _sample(self, *calls: Values) -> str:
-        """Render these calls, save them as a test sample, and return the text with placeholders.
+        """Render an assistant turn with these tool calls, and save it for testing candidate formats.
 
-        The result is empty if the template does not render them as a single turn.
+        Returns the text with placeholders for tool names and call ids, or "" if the template does not render a single
+        turn.
         """
         last_name = NAMES[len(calls) - 1]
         text = self._frame.calls_in(self._trials.turn(*calls), last_name)[0].removesuffix(self._call_end)
@@ -173,7 +175,10 @@ class _Learner:
         return replace(form, text_starts=_bounded(starts), noise=_bounded(noise))
 
     def _best(self, guesses: Iterator[ToolFormat]) -> ToolFormat | None:
-        """Return the first candidate that parses the most samples. It must at least parse the simplest sample."""
+        """Return the tool-call format in ``guesses`` that parses the most sample calls, preferring earlier ones.
+
+        Returns None if no format parses even the simplest sample.
+        """
         best = None
         most = 0
         for form in guesses:
@@ -194,7 +199,8 @@ def _reads(form: ToolFormat, calls: Sequence[Values], text: str) -> bool:
     try:
         parser = MessageParser(form, dict.fromkeys(NAMES, schema_of(calls[0])))
         said = parser.push(text, last=True)
-    except re.error:  # This candidate mistook the tool name for part of the arguments.
+    except re.error:
+        # The inferred regex is invalid, which happens if the tool name was mistaken for part of the arguments.
         return False
     found = [(call.name, loads(call.arguments, None)) for call in said.calls]
     return found == list(zip(NAMES, calls, strict=False)) and not said.content.strip() and not parser.over

@@ -11,6 +11,7 @@ from meshd.inference.text.tool_formats import THINK_TAGS
 
 # An inferred reasoning tag is rejected if it is longer than this.
 _MAX_CHARS: Final = 60
+# This matches an opening tag whose name suggests reasoning, such as <think>.
 _REASONING_TAG: Final = re.compile(r"<[\w|:]{0,16}(?:think|thought|reason)[\w|:]{0,16}>")
 
 
@@ -53,7 +54,7 @@ def _around(turn: str, plain: str, word: str, prompt: str) -> tuple[str, str] | 
         # This template gives every turn a reasoning block, even if it is empty.
         if not begin and split_start(plain, before)[1].strip():
             begin = last_tag
-        # After the closing tag, the turn continues with the same markup that starts a turn without reasoning.
+        # Find the closing tag by removing the trailing markup that also starts a turn without reasoning.
         end = split_end(after, split_start(plain, prompt)[1])[0].strip()
         first_tag = TAG.match(after)
         tags = (begin or opening, end or (first_tag[0] if first_tag else after))

@@ -54,9 +54,9 @@ class Trials:
         self.between_turns = between(_after_user_message(self._chat(later, {})), TEXT, _NEXT_QUESTION)
 
     def turn(self, *calls: Values, text: str = "", thought: str = "") -> str:
-        """Render an assistant turn, and return the text after the user message.
+        """Render a sample assistant turn, and return the text that follows the user message.
 
-        Some templates render tool calls only if their results follow.
+        If the template omits tool calls that have no results, the turn is rendered again with results.
         """
         last = _after_user_message(self.whole(*calls, text=text, thought=thought, results=False))
         if not calls or NAMES[0] in last:

@@ -13,8 +13,8 @@ from meshd.inference.worker.decoding.masks import byte_table, compile_grammar
 
 # The compiler process may allocate this much memory after start-up.
 _MEMORY_BYTES: Final = 256 << 20
-# This is the compiler thread's stack size. It is half that of an inference engine, so an overly nested grammar crashes
-# this process and never an engine.
+# The grammar compiler's stack is limited to half the size of an inference engine's. A grammar that is nested too deeply
+# therefore crashes this process before it can reach an engine.
 _STACK_BYTES: Final = 4 << 20
 
 

@@ -56,8 +56,10 @@ _SPECIAL_TOKEN_KEYS: Final = (
 )
 # Tokens of this shape count as control tokens even if they are not declared special.
 _CONTROL_SHAPE: Final = re.compile(r"<\|.*\|>", re.DOTALL)
+# A tokenizer or model config file is rejected if it is larger than this.
 _MAX_JSON_BYTES: Final = 256 << 20
 _SPACE: Final = "\u2581"  # SentencePiece uses this character for a space.
+# This matches a SentencePiece byte-fallback token, such as <0x0A>.
 _BYTE_TOKEN: Final = re.compile(r"<0x([0-9A-F]{2})>")
 # Byte-level BPE spells printable bytes as themselves, and the others as the characters from U+0100 on.
 _UNPRINTABLE: Final = (*range(33), *range(127, 161), 173)
@@ -310,7 +312,7 @@ def _load(folder: Path) -> Any:
         raise
     except Exception as error:  # The tokenizers library raises a bare Exception for any unreadable file.
         raise ModelRefused(f"{TOKENIZER_FILE} cannot be used: {error}") from error
-    # Settings saved from training would truncate or pad prompts.
+    # Disable any truncation or padding that the tokenizer file kept from training, because it would alter prompts.
     fast.no_truncation()
     fast.no_padding()
     return fast

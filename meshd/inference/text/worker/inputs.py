@@ -85,7 +85,10 @@ class EmbedderText(TextModel):
         return self._masked(text) if self._spec.template else text
 
     def _beginning(self, text: str, wanted: int, param: str) -> list[int]:
-        """Tokenize the start of ``text`` if that yields more than ``wanted`` tokens, and otherwise the whole text."""
+        """Tokenize as little of ``text`` as is needed to tell whether it has more than ``wanted`` tokens.
+
+        Returns the ids of its first chunk if those already exceed ``wanted``, and otherwise the ids of the whole text.
+        """
         _, end = next(self._pieces(text[:MAX_UNBROKEN_CHARS], param), (0, 0))
         ids = self._ids(text[:end], param=param)
         return ids if len(ids) > wanted or end == len(text) else self._ids(text, param=param)

@@ -25,7 +25,7 @@ MAX_CHARS: Final = 16 << 20
 
 
 class _Generation(Extension):
-    """``{% generation %}`` marks the assistant's text for training; here its body is just rendered."""
+    """Supports Hugging Face's ``{% generation %}`` tag, which matters only for training, by rendering its body unchanged."""
 
     tags = {"generation"}  # noqa: RUF012  # jinja2 declares this as a mutable set.
 

@@ -24,7 +24,7 @@ from meshd.links.codec import unpack_untrusted
 
 # A temporary worker exits after this many seconds without a request.
 IDLE_S: Final = 60.0
-# This is the memory limit while the worker loads.
+# The process may allocate this much memory while it loads.
 _LOADING_BYTES: Final = 4 << 30
 # After a reply larger than this, the worker returns its free heap memory to the operating system.
 _LARGE_BYTES: Final = 1 << 20
@@ -93,7 +93,9 @@ def _exit_on_disconnect(sock: socket.socket, reading: threading.Lock) -> None:
         with contextlib.suppress(OSError):
             while True:
                 time.sleep(1)
-                with reading:  # Concurrent receives are undefined in Winsock.
+                # The lock keeps this check from overlapping the main thread's read, because concurrent receives are
+                # undefined on Windows.
+                with reading:
                     if select.select([sock], [], [], 0)[0] and not sock.recv(1, socket.MSG_PEEK):
                         break
     os._exit(0)

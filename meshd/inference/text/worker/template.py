@@ -182,7 +182,7 @@ class ChatTemplate:
     def _forms(self) -> Iterator[Callable[[Messages], Messages]]:
         """Yield functions that adapt a conversation to the template, from the most faithful to the plainest."""
         can = self._abilities
-        # A GGUF model uses the same separator as llama-server.
+        # For a GGUF model without a system role, join the system prompt and the user message as llama-server does.
         joint = "\n" if self._of_gguf and not can.system else "\n\n"
         strict = Abilities(system=can.system, tools=can.tools, text_with_call=can.text_with_call)
         for each in (can, strict, replace(strict, tools=False)):
@@ -261,7 +261,11 @@ class ChatTemplate:
         )
 
     def _shows(self, *talks: str, in_order: bool = False) -> bool:
-        """Whether the template renders every marker in these test conversations, in sequence if ``in_order`` is set."""
+        """Whether the template renders the text of every message in the test conversations ``talks``.
+
+        Each conversation is a string of codes from `_PROBE_MESSAGES`, such as "su" for a system and a user message.
+        With ``in_order``, the texts must also keep their order.
+        """
         for letters in talks:
             talk = _probe_chat(letters)
             marks = _MARK.findall(str(talk))

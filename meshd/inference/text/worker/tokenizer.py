@@ -31,6 +31,7 @@ from meshd.models.tokenizer.tokenizer_json import TEMPLATE_FILE, library_vocabul
 # The defaults of these sampling parameters are read from the model's generation config.
 _SAMPLING: Final = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
 _TEMPLATE_HINT: Final = "`meshd pull SOURCE --chat-template FILE` gives it one"
+# This ChatML template is the fallback for a GGUF model that has no chat template.
 _CHATML: Final = (
     "{% for m in messages %}{{ '<|im_start|>' + m.role + '\n' + m.content + '<|im_end|>\n' }}{% endfor %}"
     "{% if add_generation_prompt %}{{ '<|im_start|>assistant\n' }}{% endif %}"
@@ -130,9 +131,9 @@ class TextModel(Encoder):
         return TurnMarks(tuple(sorted(headers)), tuple(sorted(preambles)), end_ids)
 
     def _after_message(self, text: str) -> Ids:
-        """Tokenize the template text that follows a message, from its first control token on if it has one.
+        """Tokenize the template markup that follows a message, starting at its first control token if it has one.
 
-        Text before that token may merge with the message.
+        Earlier text is skipped, because its tokens may merge with the end of the message and so vary.
         """
         ids = self._ids(f"a{text}")
         return tuple(ids[next((at for at, token in enumerate(ids) if token in self._added), len(self._ids("a"))) :])

@@ -21,9 +21,9 @@ WITHDRAW: Final = Message("withdraw")
 DONE: Final = Message("done")
 """The reply to a call that has no result."""
 FAILED: Final = "failed"
-"""This is the message type of an error reply, whose body is a `links.frame.Err`."""
+"""An error reply has this message type, and a `links.frame.Err` as its body."""
 HEALTH: Final = "health"
-"""This is the message type of a heartbeat, whose body is an `EngineHealth`. A heartbeat is not part of any call."""
+"""A heartbeat has this message type, and an `EngineHealth` as its body. It is not part of any call."""
 
 # The header holds the call number, the send time, and the lengths of the kind and the body.
 _HEADER: Final = struct.Struct("<QdBI")

@@ -37,7 +37,7 @@ _READ_BYTES: Final = 64 << 10
 # The worker sends a heartbeat at this interval.
 _HEARTBEAT_S: Final = 0.25
 _POLL_S: Final = 0.002  # A running computation checks for cancellation at this interval.
-# A read waits this long for the rest of a partial frame, which blocks all later calls.
+# If a frame has arrived only in part, a read waits this long for the rest, because later calls are queued behind it.
 _PARTIAL_FRAME_TIMEOUT_S: Final = 0.05
 
 
@@ -64,10 +64,10 @@ def pick(arrivals: list[WorkerCall | Withdrawn], wanted: Callable[[Message], boo
 
 
 class WorkerLink:
-    """A worker's link to the daemon.
+    """The worker's end of its socket to the daemon, which receives calls and sends replies and heartbeats.
 
-    Both callbacks run in the heartbeat thread. ``health`` must be fast and lock-free. ``on_end`` is called when the daemon is
-    gone, because a busy worker would not notice.
+    Both callbacks run in the heartbeat thread. ``health`` must be fast and lock-free. ``on_end`` is called when the
+    daemon disconnects, which a busy compute thread would not notice.
     """
 
     def __init__(
@@ -147,7 +147,7 @@ class WorkerLink:
 
     @contextlib.contextmanager
     def silenced(self) -> Iterator[None]:
-        """Suspend heartbeats, so that another program can inherit the socket at a frame boundary."""
+        """Suspend heartbeats and make the socket inheritable, so that the worker can exec without leaving a partial frame."""
         self._socket.set_inheritable(True)
         with self._writing:
             yield
@@ -204,7 +204,7 @@ class Vitals:
         self._clock = clock
         self._busy_since: float | None = None
         self._rate = Rate()
-        self.computed_s = 0.0  # This is the duration of the last computation.
+        self.computed_s = 0.0  # The last computation took this many seconds.
         self.tick = 0
         self.queue = 0
         self.sessions = 0
@@ -226,15 +226,15 @@ class Vitals:
         self.resizes: tuple[PoolResize, ...] = ()
 
     def begin(self) -> None:
-        """Note that a computation starts."""
+        """Record the start of a computation."""
         self._busy_since = self._clock()
 
     def advance(self) -> None:
-        """Note that the computation has made progress."""
+        """Record that the current computation has made progress, so that it is not mistaken for a hang."""
         self.tick += 1
 
     def finish(self) -> None:
-        """Note that the computation is over."""
+        """Record the end of a computation and its duration."""
         self.computed_s, self._busy_since = self._clock() - (self._busy_since or 0.0), None
 
     def generated(self, tokens: int) -> None:

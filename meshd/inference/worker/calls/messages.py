@@ -54,12 +54,15 @@ class WorkerConfig(Packed, frozen=True):
     digest: str = ""
     prefix_bytes: int | None = 0  # This limits the prefix cache. None allows it all free KV memory.
     prefix_ttl_s: float = 3600.0
-    cuts: tuple[int, ...] = ()  # These are the expected shard boundaries within ``layers``.
+    # Requests are expected to enter or leave ``layers`` at these layer numbers, which are other nodes' shard
+    # boundaries.
+    cuts: tuple[int, ...] = ()
     gpus: tuple[GpuLimit, ...] = ()  # The GPUs are filled in this order.
     background: bool = False  # If set, the worker uses only the CPU time that other workers leave free.
     yields: bool = False  # If set, the device owner's programs have priority over the worker.
     from_disk: bool = False  # If set, the weights stay on disk and are read on demand.
-    missed_share: float = 1.0  # This fraction of the weights read per token is expected not to be in memory.
+    # When weights are streamed from disk, this fraction of them is expected to miss the in-memory cache for each token.
+    missed_share: float = 1.0
     # A worker that runs from disk stores results of its first load here, to reload faster after being idle
     # (`sleep.py`).
     notes: bytes = b""
@@ -90,18 +93,18 @@ class Loaded(Packed, frozen=True):
 
     dtype: str
     arith: str  # This identifies the arithmetic. Stages with the same value compute bit-identical results.
-    deterministic: bool  # If set, a row's result does not depend on its batch.
+    deterministic: bool  # If set, a token's result does not depend on which other tokens are in its batch.
     hidden_size: int
     vocab_size: int
-    layer_ms_1: float  # This is the measured time of one layer for one token.
-    layer_ms_64: float  # This is the measured time of one layer for 64 prompt tokens.
-    private_bytes: int  # This counts the weights that were copied instead of memory-mapped.
+    layer_ms_1: float  # One layer took this many milliseconds to decode one token.
+    layer_ms_64: float  # One layer took this many milliseconds to prefill 64 tokens.
+    private_bytes: int  # This many bytes of weights were copied instead of memory-mapped.
     warnings: tuple[str, ...]
     layout: str = ""  # This names the stage's KV replication format, and is empty if the stage cannot replicate.
-    snapshot_bytes: int = 0  # This is the size of the recurrent layers' state.
+    snapshot_bytes: int = 0  # One session's recurrent state takes this many bytes.
     pairs: bool = False  # If set, the stage is a `PairingStage` and supports tensor parallelism.
     pools: bool = False  # If set, the worker has loaded an embedding model.
-    version: str = ""  # This is the version of the inference library.
+    version: str = ""  # The inference library (llama.cpp or torch) reports this version.
     build: str = ""  # This lists the features of this device that the inference library uses.
     kernels: str = ""  # The llama.cpp engine reports the name of meshd's kernel set here, or `LIBRARY_KERNELS`.
     kv_type: str = "f16"  # The KV cache is stored as "f16" or "q8".
@@ -137,7 +140,7 @@ class Unload(Packed, frozen=True):
 
 
 class LackingMarks(Packed, frozen=True):
-    """The reply to `MarkCopy`, which lists the cache breakpoints that still need a snapshot."""
+    """The reply to `MarkCopy`, which lists the cache breakpoints whose recurrent state has not been replicated yet."""
 
     KIND = "lacking_marks"
 
@@ -145,7 +148,10 @@ class LackingMarks(Packed, frozen=True):
 
 
 class Positions(Packed, frozen=True):
-    """The reply to an `Opening`: the session's current length, and the reason for any cache miss (`Reuse.lost`)."""
+    """A reply that carries a token count, such as how much of a prompt was found in the prefix cache.
+
+    After a prefix cache lookup, ``lost`` gives the reason for any miss (`Reuse.lost`).
+    """
 
     KIND = "have"
 

@@ -35,13 +35,14 @@ from meshd.system.work_limit import WorkLimit
 HEARTBEAT_TIMEOUT_S: Final = 30
 # At most this many calls to a worker may be in flight.
 MAX_CALLS: Final = 512
+# New calls raise Busy while this much data is waiting to be written to the worker.
 MAX_UNSENT_BYTES: Final = 4 * MAX_BODY_BYTES
 
 Answer = Callable[[Message | MeshdError], None]
 
 
 class WorkerCaller(ABC):
-    """Makes calls to a worker's loop."""
+    """The base class of the RPC clients through which the daemon sends requests to an engine worker."""
 
     @abstractmethod
     def call(self, message: Message, answer: Answer) -> int:
@@ -96,7 +97,9 @@ class WorkerRpc(WorkerCaller):
         self._calls: dict[int, Answer] = {}
         self._unsent = bytearray()
         self._lost: LinkLost | None = None
-        self._full = trio.lowlevel.ParkingLot()  # The writer task is parked here until the socket's buffer fills up.
+        # Writes normally happen inline. The background writer task waits here, and is woken only when the socket is
+        # full.
+        self._full = trio.lowlevel.ParkingLot()
 
     def call(self, message: Message, answer: Answer) -> int:
         """Send a request and return its call id.

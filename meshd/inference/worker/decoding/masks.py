@@ -24,7 +24,7 @@ from meshd.vocabulary import SessionId
 
 # The grammar matchers of at most this many sessions are cached.
 MAX_MATCHERS: Final = 256
-# This limits the parser's alternatives (items) at one position. Each optional JSON property needs four.
+# The grammar parser may track at most this many alternatives at one position. Each optional JSON property needs four.
 _MAX_BRANCHES: Final = 20_000
 # Building a grammar's matcher may take `_BUILD_S` plus `_BUILD_S_PER_BYTE` for each byte, up to `_MAX_BUILD_S`. The
 # time is limited because it delays other requests' tokens. A schema normally takes 1 to 7 µs per byte.
@@ -33,6 +33,7 @@ _BUILD_S_PER_BYTE: Final = 1e-5
 _MAX_BUILD_S: Final = 1.0
 # A grammar can match a control token by its text only if that text is at most this long.
 _MAX_MARKUP_CHARS: Final = 60
+# The initial matchers of this many recent grammars are cached.
 _GRAMMAR_CACHE_SIZE: Final = 4
 # llguidance's slicer optimisation is enabled only up to this vocabulary size. It saves up to 3 ms per token in a JSON
 # string but takes 250 bytes per token id, and does not affect the masks.

@@ -38,12 +38,15 @@ _WIDTHS = (1024, 16384)
 """top_p first tries these numbers of top candidates, because a full sort takes 12 ms for 49,152 logits."""
 # The top_p fast path skips at most this much probability mass, so at most this fraction of samples needs the slow path.
 _MAX_TAIL_MASS = 0.02
-# This is the safety margin for comparisons with top_p. It far exceeds the rounding error of a sum of probabilities.
+# A cumulative probability within this margin of top_p is too close to call, and falls back to the exact method. The
+# margin far exceeds the rounding error of the sum.
 _ROUNDING = 1e-6
 _COLUMNS = 2048  # The logits are reshaped into this many columns, whose maxima give a lower bound for the top k.
-_HIGH_NOISE_FRACTION = 2**-10  # This fraction of the ids, those with the largest noise, is always considered.
+# Gumbel-max sampling skips tokens whose logit is too low to win. The tokens with the largest noise, this fraction of
+# the vocabulary, are never skipped.
+_HIGH_NOISE_FRACTION = 2**-10
 _HIGH_NOISE_MIN_HASH = int((1.0 - _HIGH_NOISE_FRACTION) * 2**64)
-# This bounds the noise of all remaining ids, with a margin of 0.01 for rounding.
+# Every other token's Gumbel noise is below this value, which includes a margin of 0.01 for rounding.
 _MAX_ORDINARY_NOISE = 0.01 - math.log(-math.log(1.0 - _HIGH_NOISE_FRACTION))
 
 
@@ -130,7 +133,8 @@ def sample_constrained(
 def _masked(row: Array, allowed: bytearray, constraint: Constraint) -> Array:
     scores = np.where(np.frombuffer(allowed, np.uint8) != 0, row, np.float32(-np.inf))
     for token, bias in constraint.bias:
-        scores[token : token + 1] += bias  # A slice is used because a peer may send an id outside the vocabulary.
+        # Indexing with a slice ignores a token id outside the vocabulary, which a peer may send.
+        scores[token : token + 1] += bias
     if scores.max() == -np.inf:
         raise GrammarFailed("the model rules out every token that continues the response")
     return scores
@@ -215,7 +219,8 @@ def _nucleus_winner(row: Array, sampling: Sampling, key: int) -> int | None:
     logits = row[ids]
     scores = _scores(logits, sampling.temperature)
     largest = scores.max()
-    if not abs(largest) < 1 / _ROUNDING:  # A tiny temperature magnifies rounding errors.
+    # Fall back to the exact method if a tiny temperature has made the scores so large that rounding errors matter.
+    if not abs(largest) < 1 / _ROUNDING:
         return None
     weights = np.exp(scores - largest)
     total = weights.sum()
@@ -269,7 +274,8 @@ def _largest(scores: Array, count: int) -> Array:
     """
     if count < len(scores):
         least = _lower_bound(scores, count)
-        # Masked ids are excluded, which leaves few to sort.
+        # Exclude the tokens whose score is -inf, so that a heavily masked vocabulary does not have to be sorted in
+        # full.
         ids = np.flatnonzero(scores >= least if least > -np.inf else scores > least)
     else:
         ids = np.arange(len(scores))

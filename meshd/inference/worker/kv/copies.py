@@ -89,8 +89,8 @@ class WorkerCopies:
     def _export_snapshot(self, ask: ExportSnapshot, now: float) -> Exported:
         """Export the next chunk of a session's recurrent state.
 
-        The snapshot is kept in memory until it has been exported completely. The layer range that starts at the
-        session's first layer is requested last.
+        The snapshot stays in memory until the layer range that starts at the session's first layer has been exported,
+        because callers request that range last.
         """
         found = self._sessions.get(ask.session, ask.layers)
         if not (self._stage.checkpoints and found and found.state.have and ask.layers.covers(ask.part)):
@@ -103,7 +103,7 @@ class WorkerCopies:
         if not position:
             raise NeedRows(0)
         if position not in found.snapshots:
-            # Keep the previous snapshot, because a handover may run concurrently with replication.
+            # Keep the previous snapshot too, because session migration and KV replication may each be exporting one.
             found.snapshots = dict(list(found.snapshots.items())[-1:])
             found.snapshots[position] = stage.snapshots(found.state, position)
             self._sessions.touch(ask.session, ask.layers, now)
@@ -124,12 +124,15 @@ class WorkerCopies:
             return self._stage.reach(source.state, end) if source else copy.reach(ask.layers, start, end) if copy else 0
 
         end = reach(ask.end)
-        # Resuming in the middle of a prefill block would change the rounding.
+        # Round down to a prefill block boundary, because resuming in the middle of a block would change the numerical
+        # results.
         while not self._stage.splits_blocks and (whole := ask.schedule.floor(end, self._stage.block_rows)) < end:
             end = reach(whole)
         if end <= held:
             return 0
-        if ask.foreign or not ask.reserve_tokens:  # A session without a reservation exists only to be exported.
+        # Keep the session out of the prefix cache if its KV came from different arithmetic, or if it reserves no
+        # tokens, which means that it is restored only to be exported again.
+        if ask.foreign or not ask.reserve_tokens:
             self._sessions.never_cache(ask.session, ask.layers)
         if source and ask.move:
             self._sessions.rename(ask.source, ask.session, ask.layers)

@@ -192,10 +192,10 @@ class Copy:
         self.slide()
 
     def add_snapshots(self, layers: LayerRange, position: int, snapshots: Sequence[bytes]) -> None:
-        """Store a piece of a snapshot of recurrent layers.
+        """Store the recurrent states of some layers at ``position``, as part of a snapshot that arrives in chunks.
 
-        The last complete snapshot is kept too, because the new one may never be completed, or may be later than the
-        step that is resent on failover.
+        The last complete snapshot is kept too. The new one may never be completed, or may lie beyond the position from
+        which a failover resumes.
         """
         before = max(self._whole_snapshots(layers) - {position}, default=None)
         for layer, snapshot in enumerate(snapshots, layers.start):
@@ -260,7 +260,7 @@ class CopyStore:
         return {session: (self.copies[session], each.use, each.used_at) for session, each in self._accounts.items()}
 
     def adopt(self, copies: dict[SessionId, StandingCopy]) -> None:
-        """Move another store's replicated KV caches into this store, emptying ``copies``."""
+        """Take over the replicated KV caches in ``copies`` from another store, and leave that dict empty."""
         while copies:
             session, (self.copies[session], use, used_at) = copies.popitem()
             self._book(session, use).used_at = used_at
@@ -358,7 +358,10 @@ class CopyStore:
             self._ledger.release(self._accounts.pop(session))
 
     def restored(self, session: SessionId, end: int, *, takeover: bool) -> None:
-        """Record that a replicated KV cache was restored up to ``end``. Do nothing if the restore evicted it."""
+        """Update the memory accounting after a session was restored up to ``end`` from its replicated KV cache.
+
+        This does nothing if the cache was evicted during the restore.
+        """
         if copy := self.copies.get(session):
             copy.drop_before(end if copy.is_passing else 0)
             self._book(session, Use.RESTORED_COPY if takeover else None)

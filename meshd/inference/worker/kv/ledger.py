@@ -38,7 +38,8 @@ IDLE_S: Final = 10.0  # A session may be evicted after this long without a step.
 # KV replication for the same time.
 LIVE_S: Final = 900.0
 LIVE_CHATS: Final = 8  # A chat with only one turn counts as live only while it is among this many most recent chats.
-_TURN_CHECKPOINTS: Final = 3  # A running prompt needs this many checkpoints of recurrent state near its end.
+# This many slots for recurrent state checkpoints are kept available for the end of the prompt being prefilled.
+_TURN_CHECKPOINTS: Final = 3
 # If a session's replication ended within this time, its node may have failed, and its KV may still be needed for
 # failover.
 _FAILOVER_GRACE_S: Final = 60.0
@@ -73,7 +74,7 @@ class Loss(Enum):
     STATE = "the end of a cached state, or else all"
 
 
-# These two tuples group the categories of the prefix cache and those of replicated KV caches.
+# `CACHED` lists the memory categories of the prefix cache, and `COPIES` those of replicated KV caches.
 CACHED: Final = (Use.CACHED, Use.CONTINUED)
 COPIES: Final = (Use.COPY, Use.ENDED_COPY, Use.RESTORED_COPY)
 
@@ -128,9 +129,10 @@ class KvLedger:
         self._checkpoints = Account(Use.CHECKPOINTS, self._drop_checkpoints)
         self._standby_bytes = 0  # This many bytes are reserved for replicated KV caches.
         self._copied_at = -math.inf
-        # This is the latest time of use among the chats that were evicted after only one turn.
+        # The most recent chat that was evicted after only one turn was last used at this time.
         self._one_off_at = -math.inf
-        # This many bytes were evicted from single-turn chats since any chat last got a second turn.
+        # This counts the bytes evicted from single-turn chats, to detect a flood of one-off requests. It resets
+        # whenever a chat gets a second turn.
         self._one_off_bytes = 0
         self._shrink_is_due = False
         self._pool_limit = PoolLimit(budget_bytes, LIVE_S) if pool and not borrows else None
@@ -173,7 +175,8 @@ class KvLedger:
     def space_bytes(self) -> int:
         """The total bytes available to sessions, cached prompts and replicated KV caches.
 
-        Lending memory to an engine that runs from disk never takes it from chats that are likely to continue.
+        An engine on this node that runs from disk may use part of the budget, but never the part that holds chats which
+        are likely to continue.
         """
         space_bytes = self.budget_bytes if self.limit_bytes is None else self.limit_bytes
         if self._pool_limit:
@@ -247,8 +250,8 @@ class KvLedger:
     @property
     def _is_flooded(self) -> bool:
         """Whether the cache is being flooded by one-off requests that never get a second turn."""
-        # Lending memory to an engine that runs from disk causes evictions even when the budget is far from full, so a
-        # few evictions do not indicate a flood.
+        # While the budget is shared with an engine that runs from disk, entries are evicted long before it is full. A
+        # few evictions are therefore tolerated before they count as a flood.
         tolerated_bytes = 0 if self.reserve == NO_RESERVE else self.budget_bytes // _SPACE_DIVISOR
         return self.now < self._one_off_at + LIVE_S and self._one_off_bytes > tolerated_bytes
 
@@ -340,7 +343,8 @@ class KvLedger:
         grown_bytes = _POOL_SLACK[1] * (self.total(*CACHED) + _POOL_SLACK[0] * self.total(Use.COPY))
         is_harmless = not self.total(Use.SESSION) and grown_bytes + self.total(Use.COPY) <= self.space_bytes
         if self._pool and (is_harmless or not in_spare_time):
-            with suppress(Busy):  # The session gets this error itself when it starts.
+            # A lack of memory can be ignored here, because the session raises Busy again when it starts.
+            with suppress(Busy):
                 self._pool.expect(layers, tokens)
 
     def rest(self) -> None:
@@ -520,7 +524,7 @@ class KvLedger:
             self._measure_checkpoints()
 
     def _count_one_off(self, account: Account, lost_bytes: int) -> None:
-        """Count the eviction of a recent first turn as evidence that one-off requests flood the cache."""
+        """Record that a chat was evicted after only one turn, which is a sign that one-off requests are flooding the cache."""
         if self.now >= account.used_at + LIVE_S:
             return
         if self.now >= self._one_off_at + LIVE_S:
@@ -537,4 +541,4 @@ class KvLedger:
 
     def _drop_checkpoints(self, loss: Loss, _missing_bytes: int, _why: EvictionCause) -> int:
         cast(PooledStage, self._pool).drop_checkpoints(marks=loss is Loss.MARKS)
-        return 0  # The caller measures the checkpoints again.
+        return 0  # The returned size is a placeholder, because the caller measures the checkpoints again.

@@ -21,9 +21,10 @@ from typing import Final
 
 from meshd.planning.node_memory import CopyReserve
 
-# If possible, the limit leaves space for sessions and recent chats to grow by this factor.
+# If possible, the KV pool's size limit leaves space for sessions and recent chats to grow by this factor.
 _CHAT_HEADROOM: Final = 2
-# A new limit leaves space to replicate sessions that are this many times as long as the recent ones.
+# The KV pool's size limit leaves enough memory outside the pool to replicate sessions that are this many times as long
+# as the recent ones.
 _COPY_HEADROOM: Final = 1.5
 # The limit rises by at least the factor `_MIN_RISE`, and falls by at least the fraction `_MIN_FALL` of the budget. A
 # smaller change is made only if a recent chat or an active replication needs it.
@@ -48,7 +49,11 @@ class PoolDemand:
     reserve: CopyReserve
 
     def capacity_of(self, memory_bytes: int) -> int:
-        """Convert a KV pool's size in memory to the bytes of KV budget that it can hold."""
+        """Convert a KV pool's size in memory to its capacity, in the bytes that sessions are charged against the
+        budget.
+
+        The two differ because the pool's ``fixed_bytes`` hold recurrent states instead of tokens.
+        """
         share = (memory_bytes - self.fixed_bytes) / max(1, self.budget_bytes - self.fixed_bytes)
         return int(self.budget_bytes * min(1.0, max(0.0, share)))
 
@@ -102,8 +107,9 @@ class PoolLimit:
         choices = (self._all_sessions.value, self._largest_session.value)
         copied_bytes = next((size for size in choices if demand.beside_copies(size) >= kept_bytes), 0)
         most_bytes = demand.beside_copies(copied_bytes)
-        # If the replication headroom does not fit, chats and replicated KV each get half of the remaining memory.
-        # That also applies after a session that was too long to replicate, since shorter ones may follow.
+        # By default, divide the spare memory equally between chats and replicated KV. Chats get more only if
+        # replication keeps its headroom and no recent session was too long to replicate, since shorter ones may follow
+        # such a session.
         ceiling_bytes = (kept_bytes + most_bytes) // 2
         was_too_long = bool(demand.reserve.ratio) and self._largest_session.value > copied_bytes
         if not was_too_long:

@@ -24,8 +24,11 @@ from meshd.inference.worker.state import SharingState, ShrinkingState, StateT, m
 MAX_ENTRIES: Final = 1024  # The cache holds at most this many entries, because a lookup scans all of them.
 # If shrinking a cached state needs a reallocation, at least an eighth of the state is evicted at a time.
 _MIN_SHRINK_DIVISOR: Final = 8
-_MAX_EVICTED: Final = 64  # This many evicted entries are remembered without their KV.
-_QUOTABLE_ENTRIES: Final = 16  # Only this many of the newest entries are checked for being quoted in a new prompt.
+# The token ids of this many evicted entries are remembered, so that a later cache miss can be explained.
+_MAX_EVICTED: Final = 64
+# A new prompt is checked for text quoted from this many of the newest entries, to recognise side requests such as title
+# generation.
+_QUOTABLE_ENTRIES: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +55,9 @@ class CachedState(Generic[StateT]):
     last: LastRow | None
     empty: Callable[[], StateT]
     lost: str = ""
-    generated: Prefix | None = None  # If cache warming has rewritten the last turn, this is its original form.
+    # Cache warming may prefill the last response again, as the chat template will render it. This then keeps the tokens
+    # as they were generated.
+    generated: Prefix | None = None
     account: Account = field(init=False)
 
     @property

@@ -14,7 +14,8 @@ from meshd.inference.schedule import ID_BYTES
 
 # The last 64 tokens of a chat's message are the sample that is searched for in a new prompt.
 _SAMPLE_BYTES: Final = 64 * ID_BYTES
-# A sample must be at least this long, and must have moved at least this far. Anything less may be a coincidence.
+# A match counts as a quote only if it is at least this long, and a quoted user message must also have shifted at least
+# this far within the prompt. Anything less may be a coincidence.
 _MIN_BYTES: Final = 8 * ID_BYTES
 # This much is ignored at each end of a message, because those tokens may be tokenized differently within other text.
 _EDGE_BYTES: Final = 2 * ID_BYTES

@@ -39,7 +39,8 @@ GROW_TOKENS: Final = 256
 # A session expires after this long without a step. The timeout is long because a stage that follows a slow stage may
 # wait minutes between prefill chunks.
 SESSION_TIMEOUT_S: Final = 600.0
-MAX_PROMPTS: Final = 1024  # The prompts of at most this many sessions are remembered.
+# The prompts of at most this many sessions are kept, to serve as prefix cache keys when those sessions end.
+MAX_PROMPTS: Final = 1024
 
 _Key = tuple[SessionId, LayerRange]
 
@@ -62,7 +63,7 @@ class WorkerSession(Generic[StateT]):
     # If the state cannot be truncated, this keeps the latest token's position, input and output, in case that step is
     # resent.
     latest: tuple[int, LastRow] | None = None
-    # These snapshots are being exported, and are keyed by position.
+    # These recurrent states are being exported for KV replication, and are keyed by position.
     snapshots: dict[int, Sequence[bytes | memoryview]] = field(default_factory=dict)
     final: int = MAX_POSITION  # The tokens at and after this position are unverified draft tokens.
 
@@ -142,7 +143,11 @@ class Sessions(Generic[StateT]):
         return found.last
 
     def remember(self, session: SessionId, layers: LayerRange, position: int, last: Callable[[], LastRow]) -> None:
-        """Save the input and output at ``position``, which ``last`` returns, if it ends a prompt that will be cached."""
+        """Save the input and output of a prompt's last token, so that an identical prompt needs no computation.
+
+        The callback ``last`` returns them. Nothing is saved unless ``position`` is the end of a prompt that will be
+        cached.
+        """
         found, prefix = self.get(session, layers), self._prompts.get((session, layers))
         if found is not None and prefix is not None and position + 1 == prefix.tokens and self.prefixes.keeps:
             found.last = last()
@@ -217,7 +222,10 @@ class Sessions(Generic[StateT]):
         found.account.give_up = partial(self._give_up, (new, layers))
 
     def measure(self) -> None:
-        """Measure every state again, because the llama.cpp engine reports sizes as fractions of the budget."""
+        """Recompute the size charged for every session and cached prompt after the KV budget has changed.
+
+        This is needed because the llama.cpp engine scales each state's charge with the budget.
+        """
         for found in self._table.values():
             found.source = None
             self.ledger.book(found.account, max(found.state.bytes_for(found.tokens), found.nbytes))
