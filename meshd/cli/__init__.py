@@ -66,7 +66,7 @@ def run(argv: list[str]) -> int:
     except (Exception, BaseExceptionGroup) as error:  # Internal errors are also reported in one line.
         if os.environ.get(_TRACEBACK):
             raise
-        tell(f"internal error: {format_internal_error(error)}; {_TRACEBACK}=1 prints the traceback")
+        tell(f"internal error: {format_internal_error(error)}; {_TRACEBACK}=1 prints the traceback for a bug report")
         return 1
 
 

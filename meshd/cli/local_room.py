@@ -257,7 +257,10 @@ def free_ports(host: str, count: int) -> list[int]:
     """Return ports that are free for both TCP and UDP, and were not returned recently. Raises LocalError."""
     free = (port for port in islice(_next_ports(), len(_PORTS)) if _is_free(host, port))
     if len(found := list(islice(free, count))) < count:
-        raise LocalError(f"{host} has no free ports between {_PORTS[0]} and {_PORTS[-1]}, so the nodes cannot start")
+        raise LocalError(
+            f"{host} has no free ports between {_PORTS[0]} and {_PORTS[-1]}, so the nodes cannot start; close "
+            "programs that use these ports, then try again"
+        )
     return found
 
 

@@ -107,23 +107,38 @@ def _parser() -> argparse.ArgumentParser:
     ).add_argument
     add("--model", metavar="M", help="the model to serve")
     add("--flags", metavar="TEXT", help="flags of meshd start for all devices, as one quoted argument")
-    add("--wheels", type=_path, metavar="DIR", help="install from these wheels, without the network")
+    add(
+        "--wheels",
+        type=_path,
+        metavar="DIR",
+        help="install from this folder of Python packages (wheels), without the network",
+    )
     add("--engine", action=switch, help="install an inference engine (default: where it can be used)")
     add("--gguf", action=switch, help="use llama.cpp instead of torch (default: for a GGUF, and for a short name)")
     add("--system-site-packages", action=switch, help="use system packages, such as a Jetson's own torch")
-    add("--python", metavar="PATH", help="the Python to use there (default: the first of at least 3.11)")
+    add("--python", metavar="PATH", help="the Python to use on the devices (default: the first of at least 3.11)")
     add("--jump", metavar="HOST", help="reach the devices through this one (ssh -J)")
     add("-i", dest="identity", type=_path, metavar="FILE", help="the SSH key to use")
 
     add = parser.add_argument_group("for some commands").add_argument
-    add("--accept-gap", action="store_true", help="restart or remove a device even if it has a layer's only replica")
+    add(
+        "--accept-gap",
+        action="store_true",
+        help="restart or remove a device even if no other device has its part of the model; requests may fail",
+    )
     add("--downgrade", action="store_true", help="equip, upgrade: replace a newer meshd")
     add("-n", "--lines", type=int, default=20, metavar="N", help="logs: lines per device (default: 20)")
     add("--follow", action="store_true", help="logs: keep printing new lines")
     add("--read", action="store_true", help="key, rotate-key: the read-only key for monitoring")
     add("--except", dest="barred", metavar="NODE", help="rotate-key: block this node and give it no new key")
     add("--readmit", action="store_true", help="equip: readmit the named devices after rotate-key --except")
-    add("--grace", type=_seconds, default=10, metavar="S", help="rotate-key: how long clients may use the old key (10)")
+    add(
+        "--grace",
+        type=_seconds,
+        default=10,
+        metavar="S",
+        help="rotate-key: seconds for which clients may still use the old key (default: 10)",
+    )
     add("--all", action="store_true", help="remove: the whole fleet, without asking")
     add("--purge", action="store_true", help="remove: also delete the identity and the models")
     add("--forget", action="store_true", help="remove: also drop unreachable devices from the inventory")
@@ -155,13 +170,15 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     undecided = options.command == "equip" and options.gguf is None and options.engine is not False
     mistakes = {
         f"-i: no file {options.identity}": options.identity and not Path(options.identity).is_file(),
-        "--except: the name is empty, so nobody would be barred": options.barred == "",
+        "--except: the name is empty, so nobody would be barred; name the device to block": options.barred == "",
         "--readmit: name the barred device, without a list": options.readmit and (options.file or not options.words),
-        "--parallel: at least 1": options.parallel < 1,
-        "--lines: at least 1": options.lines < 1,
+        "--parallel: at least 1 device is needed": options.parallel < 1,
+        "--lines: at least 1 line is needed": options.lines < 1,
         "--all means the whole fleet; leave it out, or name no device": options.all and (options.words or options.file),
-        "--follow never ends, so it cannot print one JSON document": options.follow and options.json,
-        "run rotate-key --except first, then rotate-key --read": options.read and options.barred,
+        "--follow never ends, so it cannot print one JSON document; leave out --follow or --json": options.follow
+        and options.json,
+        "run rotate-key --except first, then rotate-key --read; the two flags cannot be combined": options.read
+        and options.barred,
         _TWO_ENGINES: undecided and engines_of(options.model or "") >= {"", "llama"},
     }
     if mistake := next((text for text, is_made in mistakes.items() if is_made), None):

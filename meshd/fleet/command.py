@@ -193,11 +193,17 @@ def _rotate(fleet: Fleet, options: argparse.Namespace) -> list[str]:
     rotate.Rotation(fleet, barred, grace_s=options.grace, dry_run=options.dry_run).run()
     lines = [
         f"clients and dashboards on other machines need the new API key: {_own(options, 'key')}",
-        "invites and ask-only links end with the old key; a node outside this fleet needs a new invite",
+        (
+            "invites and chat-only links made with the old key no longer work; a node outside this fleet needs "
+            "a new invite"
+        ),
         "unchanged: the read key for monitoring, keys of --api-key-file, and callers on a device itself",
     ]
     if barred and ledger.read_key:
-        lines.append(f"the barred device has the read key, which shows the room: {_own(options, 'rotate-key --read')}")
+        lines.append(
+            "the barred device has the read key, so it can still see the room's status; to replace that key: "
+            f"{_own(options, 'rotate-key --read')}"
+        )
     return lines
 
 

@@ -88,7 +88,9 @@ def parse(text: str) -> Device:
         )
     # The resolver would read 10.0.1 or 010.0.0.1 as some other machine's address.
     if re.fullmatch(r"[\d.]{4,}", found["host"] or "") and not _is_address(found["host"]):
-        raise UsageError(f"{found['host']!r} is no IP address: that is four numbers up to 255, without leading zeros")
+        raise UsageError(
+            f"{found['host']!r} is not an IP address, which is four numbers up to 255, without leading zeros"
+        )
     try:
         port = parse_port(found["port"]) if found["port"] else None
     except ValueError as error:
@@ -107,7 +109,7 @@ def _is_address(text: str) -> bool:
 def parse_port(text: str) -> int:
     """Parse a TCP port. Raises ValueError."""
     if not (text.isascii() and text.isdecimal() and 1 <= int(text) <= 65535):
-        raise ValueError(f"{text!r} is not a port")
+        raise ValueError(f"{text!r} is not a port (a number from 1 to 65535)")
     return int(text)
 
 

@@ -40,7 +40,7 @@ def alone(folder: Path) -> Iterator[None]:
         raise LocalError(f"{folder} cannot be used: {error.strerror or error}; choose another with --fleet") from None
     with file:
         if not system.try_lock(file.fileno()):
-            raise LocalError(f"another mass-equip changes the fleet of {folder}; wait until it is done")
+            raise LocalError(f"another mass-equip is changing the fleet of {folder}; wait until it is done")
         yield
 
 

@@ -168,7 +168,7 @@ def _sleep() -> Preparation:
     settings = "".join(f"{line}\\n" for line in ("[Login]", *(f"{key}=ignore" for key in keys)))
     return Preparation(
         name="sleep",
-        change="never sleep, not with the lid shut either",
+        change="disable sleep, even with the lid closed",
         check=(
             "[ -d /run/systemd/system ] || exit 0\n"
             "[ -f /etc/systemd/logind.conf.d/meshd.conf ] || exit 10\n"

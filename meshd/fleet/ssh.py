@@ -34,7 +34,7 @@ _OPTIONS: Final = {
 # This maps parts of ssh's error messages to advice for the user.
 _HINTS: Final = {
     "Permission denied": "mass-equip never asks for a password: copy a key there with ssh-copy-id, or name one with -i",
-    "Host key verification failed": "reinstalled? forget the old key with ssh-keygen -R",
+    "Host key verification failed": "if the device was reinstalled, forget the old key with ssh-keygen -R",
     "Connection refused": "is SSH switched on there? Termux listens on port 8022",
     "timed out": "is it on, and in this network?",
     "No route to host": "is it on, and in this network?",
@@ -146,7 +146,11 @@ class SshTransport:
             if answer is None:
                 reason = self._disconnect()
                 self._refuse_if_closed()
-                raise DeviceFailed(f"{do}: no answer within {timeout_s:g} s" if time.monotonic() >= give_up else reason)
+                raise DeviceFailed(
+                    f"{do}: no answer within {timeout_s:g} s; check that the device is online, and run this again"
+                    if time.monotonic() >= give_up
+                    else reason
+                )
         if "trouble" in answer:
             raise DeviceFailed(str(answer["trouble"]))
         return answer
@@ -207,4 +211,8 @@ class _Connection:
         for line in lines if status == 255 else ():  # With a jump host, the cause is not on the last line.
             if hint := next((hint for sign, hint in _HINTS.items() if sign in line), None):
                 return f"{line.strip()} ({hint})"
-        return lines[-1].strip() if lines else f"ssh ended with status {status} and no answer"
+        return (
+            lines[-1].strip()
+            if lines
+            else f"ssh ended with status {status} and no answer; check that you can log in to the device with ssh"
+        )

@@ -75,7 +75,7 @@ def _same(one: DeviceFacts, other: DeviceFacts) -> bool:
 
 
 def _merge(fleet: Fleet, alias: Worker, kept: Worker) -> None:
-    kept.outcome.warnings.append(f"{alias.device} is the same device")
+    kept.outcome.warnings.append(f"{alias.device} is the same device, so it is listed only once")
     if alias.device.has_settings:
         kept.outcome.device = dataclasses.replace(alias.device.at(kept.device), options=kept.device.options)
     fleet.workers.remove(alias)
@@ -89,7 +89,9 @@ def _recognise(fleet: Fleet, worker: Worker) -> None:
     before = moved({device: disk_of(worker.facts)}, ledger.entries).get(device) or _answers_as(fleet, worker)
     if before is None:
         return
-    worker.outcome.warnings.append(f"this is {before} under another name or address")
+    worker.outcome.warnings.append(
+        f"this is {before} under another name or address; the inventory now uses the new one"
+    )
     kept = device if device.has_settings else before.at(device)
     worker.outcome.device = dataclasses.replace(kept, options=device.options.over(before.options))
     entry = dataclasses.replace(ledger.entry(before), device=worker.device)

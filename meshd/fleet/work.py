@@ -51,7 +51,9 @@ class Worker:
         Raises DeviceFailed if it has not answered.
         """
         if self.found is None:
-            raise DeviceFailed("it has not answered the survey")
+            raise DeviceFailed(
+                "the device did not report its hardware and software; check its SSH connection and run this again"
+            )
         return self.found
 
     def ask(self, do: str, kind: type[T], /, **request: Any) -> T:
@@ -171,7 +173,7 @@ def until(condition: Callable[[], T | None], wait_s: float, lacking: Callable[[]
     give_up = time.monotonic() + wait_s
     while not (value := condition()):
         if time.monotonic() >= give_up:
-            raise DeviceFailed(f"not within {wait_s:g} s: {lacking()}")
+            raise DeviceFailed(f"not ready within {wait_s:g} s: {lacking()}")
         time.sleep(POLL_EVERY_S)
     return value
 
@@ -187,7 +189,7 @@ def wait_until_serving(worker: Worker, *, version: str, before: int | None, wait
         if last.pid is not None and last.pid != before:
             started.add(last.pid)
         if last.pid is None and len(started) >= CRASH_LOOP:
-            raise DeviceFailed(f"it ended {len(started)} times: {lacking()}")
+            raise DeviceFailed(f"meshd exited {len(started)} times while starting: {lacking()}")
         if last.node is None or last.pid == before:
             return None
         status = last.node.status

@@ -23,7 +23,9 @@ def read(kind: type[_Document], found: Any) -> _Document:
     try:
         document: _Document = _completed(converted(found, kind))
     except ValidationError as error:
-        raise PeerError(f"the node does not answer as meshd does ({error})") from None
+        raise PeerError(
+            f"the node does not answer as meshd does ({error}); check that the address belongs to a meshd node"
+        ) from None
     return document
 
 

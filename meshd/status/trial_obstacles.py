@@ -10,17 +10,17 @@ from meshd.vocabulary import NoTrial
 
 # This reason and remedy are used for any code that is not in the table below.
 _UNKNOWN: Final = (
-    "its trial run was stopped by an error",
+    "its trial run (a test of the model's output) was stopped by an error",
     "fix the cause that `meshd status` shows on that device; the node retries by itself",
 )
 _REASONS_AND_REMEDIES: Final[Mapping[str, tuple[str, str]]] = {
     NoTrial.DISK_FULL: ("its disk is full", "free disk space on that device; the node retries by itself"),
     NoTrial.REFUSED: (
-        "the model has failed its trial run",
+        "the model has failed its trial run (a test of its output)",
         "import a working copy of the model with `meshd pull`, or stop the model",
     ),
     NoTrial.INCOMPLETE: (
-        "a trial run needs the whole model and its engine on one device",
+        "a trial run (a test of the model's output) needs the whole model and its engine on one device",
         "start the device that imported the model, or pull it again on any device",
     ),
 }

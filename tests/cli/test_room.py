@@ -121,7 +121,9 @@ def test_a_daemon_that_runs_without_a_key_must_start_again(
 ) -> None:
     """It listens to its own device only. One that has a key takes up a further one by itself."""
     command = [*command, "--state-dir", str(tmp_path)]
-    advice = f"meshd (process {os.getpid()}) runs without a mesh key: stop it and start it again"
+    advice = (
+        f"meshd (process {os.getpid()}) runs without a mesh key: stop it and start it again so that it uses the key"
+    )
     with StateFolder(tmp_path):
         for advised in (True, False):
             assert run(command) == 0

@@ -44,10 +44,10 @@ def test_bytes_that_are_no_text_are_wrong_usage(
         for words in (["ask", "-"], ["chat"], ["key", "add", "-"]):
             monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"\xff\xfe\n"), "utf-8", errors))
             assert run(words) == 2
-            assert capsys.readouterr().err == "meshd: standard input is not UTF-8 text\n"
+            assert capsys.readouterr().err == "meshd: standard input is not UTF-8 text; convert it to UTF-8\n"
     for flag, argv in (("PROMPT", ["ask", "\udcff"]), ("--system", ["ask", "x", "--system", "\udcff"])):
         assert run(argv) == 2
-        assert capsys.readouterr().err == f"meshd: {flag} is not UTF-8 text\n"
+        assert capsys.readouterr().err == f"meshd: {flag} is not UTF-8 text; convert it to UTF-8\n"
 
 
 def test_a_byte_order_mark_is_no_part_of_a_question(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -78,7 +78,7 @@ def test_an_inventory_says_how_to_log_in():
         ('host,notes\none,"loud\ntwo,\n', "line 2: a quote is not closed"),
         ("host,layers\none,0..2\nONE,2..4\n", "line 3: ONE has other settings in line 2"),
         ("host,layers\none,15-Oct\n", "line 2: layers"),
-        ("host,user\n10000001,pi\n", "line 2: '10000001' is no IP address"),
+        ("host,user\n10000001,pi\n", "line 2: '10000001' is not an IP address"),
         ("one\n10.0.0.0/30\n", "line 2: '10.0.0.0/30' is a range of hosts"),
         ("host,user\n10.0.0.1-4,pi\n", "line 2: '10.0.0.1-4' is a range of hosts"),
         ("pi@10.0.0.1-10.0.0.4\n", "line 1: .* is a range of hosts"),

@@ -192,7 +192,10 @@ class Experiment:
 
     def _undisturbed(self, asked: ObservedRequest) -> tuple[int, ...]:
         if asked.code:
-            raise LocalError(f"a request failed before the test had simulated any failure: {asked.message}")
+            raise LocalError(
+                f"a request failed before the test had simulated any failure: {asked.message}; check that the "
+                "model works with `meshd run`, then try again"
+            )
         return asked.tokens
 
     def _strike_all(self) -> None:

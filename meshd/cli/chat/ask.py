@@ -63,7 +63,8 @@ Seed = Annotated[
 ]
 System = Annotated[str | None, typer.Option("--system", metavar="TEXT", help="The system message.")]
 Model = Annotated[
-    str | None, typer.Option("--model", metavar="NAME", help="One of the room's models. [default: the first]")
+    str | None,
+    typer.Option("--model", metavar="NAME", help="The model to use, as `meshd ps` shows it. [default: the first]"),
 ]
 ShowRoute = Annotated[
     bool, typer.Option("--show-route", "--verbose", help="Print the speed, and the nodes that served the request.")

@@ -19,12 +19,13 @@ _PARAMETERS: Final[dict[str, tuple[type[float], float, float]]] = {  # Each entr
     "max_tokens": (int, 1, MAX_TOKENS),
     "seed": (int, -MAX_SEED - 1, MAX_SEED),
 }
-COMMANDS: Final = f"""\
-/set system TEXT            set the system message; without TEXT, remove it
-/set parameter NAME VALUE   set one of: {", ".join(_PARAMETERS)}
-/set format json            answer in JSON, or by a JSON schema; /set noformat ends that
-/set verbose, /set quiet    show or hide each answer's route and speed
-/show system, /show parameters"""
+COMMANDS: Final = (
+    "/set system TEXT            set the system message; without TEXT, remove it\n"
+    f"/set parameter NAME VALUE   set one of: {', '.join(_PARAMETERS)}\n"
+    "/set format json            respond in JSON, or by a JSON schema; /set noformat ends that\n"
+    "/set verbose, /set quiet    show or hide each response's nodes and speed\n"
+    "/show system, /show parameters"
+)
 
 
 def response_format(given: str) -> dict[str, Any]:

@@ -27,8 +27,8 @@ def drain(
         while running := _running(status_of(client)):
             if time.monotonic() >= give_up:
                 raise LocalError(
-                    f"timed out: {running} are still running after {timeout:g} s. They "
-                    "continue, and the node accepts no new requests"
+                    f"timed out: {running} are still running after {timeout:g} s. They continue, and the "
+                    "node accepts no new requests until you run `meshd resume`"
                 )
             time.sleep(0.1)
     typer.echo("drained")
@@ -56,10 +56,17 @@ def wait(
     url: NodeUrl = None,
     state: StateDir = None,
     ready: Annotated[
-        bool, typer.Option("--ready", help="The room can serve requests, even if some layers run from disk.")
+        bool,
+        typer.Option(
+            "--ready", help="Wait until the room can serve requests, even if part of the model runs slowly from disk."
+        ),
     ] = False,
-    nodes: Annotated[int, typer.Option("--nodes", min=0, help="At least N nodes are alive, this one included.")] = 0,
-    replicas: Annotated[int, typer.Option("--replicas", min=0, help="At least N nodes hold each layer.")] = 0,
+    nodes: Annotated[
+        int, typer.Option("--nodes", min=0, help="Wait until at least N nodes are online, this one included.")
+    ] = 0,
+    replicas: Annotated[
+        int, typer.Option("--replicas", min=0, help="Wait until each layer of the model is loaded on at least N nodes.")
+    ] = 0,
     timeout: Timeout = 60.0,
 ) -> None:
     """Wait until the room is ready. After the timeout, print what is missing and exit with 1."""
@@ -77,7 +84,9 @@ def wait(
         if not lacking:
             return
         if time.monotonic() >= give_up:
-            raise LocalError(f"not ready after {timeout:g} s: {lacking}")
+            raise LocalError(
+                f"not ready after {timeout:g} s: {lacking}; allow more time with --timeout, or run `meshd doctor`"
+            )
         time.sleep(0.1)
 
 

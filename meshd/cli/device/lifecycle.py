@@ -176,7 +176,10 @@ def leave(state: StateDir = None) -> None:
         if service is not None:
             service.check_rights()
         if layers := held_only_here(folder):
-            warn(f"only this device holds layers {layers}; `meshd doctor` on another device shows what is missing")
+            warn(
+                f"only this device holds layers {layers}, so the model may stop working on the other devices; "
+                "`meshd doctor` on another device shows what is missing"
+            )
         if service is not None:
             service.uninstall()
     background.stop(folder)

@@ -28,11 +28,16 @@ _REQUEST_TIMEOUT_S: Final = 90.0
 app = typer.Typer(help="Let devices reach the room over the internet.", no_args_is_help=True, rich_markup_mode=None)
 
 
-@app.command(short_help="Open the node-to-node (mesh) port to the internet.")
+@app.command(short_help="Open a router port, so that remote devices can join.")
 def on(
     address: Annotated[
         str | None,
-        typer.Option("--address", metavar="HOST[:PORT]", help="A DNS name, or the address of a manual port forward."),
+        typer.Option(
+            "--address",
+            metavar="HOST[:PORT]",
+            help="The public address that remote devices connect to: a DNS name, or a port that you forwarded in "
+            "the router.",
+        ),
     ] = None,
     state: StateDir = None,
     as_json: Json = False,
@@ -57,7 +62,10 @@ def on(
             wait_for(lambda: status_of(client).mesh_ids)
         opened = _ask(url, folder, order)
     if opened is None:
-        raise LocalError("the node did not restart with its new mesh key; `meshd logs` shows why")
+        raise LocalError(
+            "the node did not restart with its new mesh key (the room's shared secret), so remote access is "
+            "still off; `meshd logs` shows why"
+        )
     _show(opened, as_json=as_json)
     if not as_json:
         typer.echo(
@@ -66,7 +74,7 @@ def on(
         )
 
 
-@app.command(short_help="Close the node-to-node (mesh) port to the internet.")
+@app.command(short_help="Close the router port, and disconnect remote devices.")
 def off(state: StateDir = None, as_json: Json = False) -> None:
     """Disconnect the remote members, and have the router close the mesh port."""
     folder = state_dir(state)

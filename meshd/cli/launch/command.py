@@ -43,7 +43,11 @@ def launch(
     ] = None,
     model: Annotated[
         str | None,
-        typer.Option("--model", metavar="NAME", help="One of the room's models. [default: the first suitable one]"),
+        typer.Option(
+            "--model",
+            metavar="NAME",
+            help="The model to use, as `meshd ps` shows it. [default: the first suitable one]",
+        ),
     ] = None,
     only_print: Annotated[
         bool, typer.Option("--print", help="Show the variables, files and command, and start nothing.")

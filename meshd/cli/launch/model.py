@@ -112,7 +112,7 @@ def best_instead(resources: Resources, agent: Agent, name: str) -> str:
 
     if best := fitting(resources, filter(suits, MENU)):
         return f"`meshd run {best[0].name}` adds the best {'other ' if name else ''}model that fits the room"
-    return f"`meshd invite` adds a device, since no recommended model for {agent.program} fits the room"
+    return f"`meshd invite` adds a device and its memory, since no recommended model for {agent.program} fits the room"
 
 
 def _needed_tokens(agent: Agent) -> int:

@@ -104,7 +104,9 @@ def bench(
     else:
         _draw(label, rows)
     if failures:
-        raise LocalError(f"{len(failures)} requests failed, the first with: {failures[0]}")
+        raise LocalError(
+            f"{len(failures)} requests failed, the first with: {failures[0]}; `meshd doctor` looks for the cause"
+        )
 
 
 def label_of(peers: PeersDocument, hive: HiveDocument) -> dict[str, Any]:

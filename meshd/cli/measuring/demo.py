@@ -54,7 +54,9 @@ def demo(
             help="Seconds of random node crashes, freezes and (as root) network outages.",
         ),
     ] = 0,
-    keep: Annotated[bool, typer.Option("--keep", help="Leave the room running and print what to try.")] = False,
+    keep: Annotated[
+        bool, typer.Option("--keep", help="Leave the demo's nodes running, and print commands to try on them.")
+    ] = False,
     prompt: Annotated[str, typer.Option("--prompt", help="The prompt to send.")] = DEFAULT_PROMPT,
     model: Annotated[
         str | None, typer.Option("--model", help=f"Which model (pulled if absent). Default: {BUILT_IN}.")
@@ -224,7 +226,10 @@ def _kill_one(room: LocalRoom, route: tuple[str, ...]) -> str:
 def _show_comparison(calm: Mapping[str, Any], stormy: Mapping[str, Any]) -> None:
     _say("comparing the two responses")
     if calm["tokens"] != stormy["tokens"]:
-        raise LocalError(f"the responses differ: {calm['tokens']} and {stormy['tokens']}")
+        raise LocalError(
+            f"the responses differ: {calm['tokens']} and {stormy['tokens']}; a node failure should not change "
+            "the output, so please report this as a bug"
+        )
     if not stormy["recoveries"]:
         raise LocalError("the response finished before the node was killed: use --prompt to request a longer one")
     stall = max(lost["stall_ms"] for lost in stormy["recoveries"])
@@ -305,8 +310,8 @@ def _chaos(
         typer.echo(f"{outcome}: {trace(report, asked, struck)}", err=True)
     if faults or report.hanging:
         raise LocalError(
-            f"{len(faults) + report.hanging} requests failed the test: they got neither the "
-            f"expected response nor HTTP 503 during a real outage (seed {seed})"
+            f"{len(faults) + report.hanging} requests failed the test: they got neither the expected "
+            f"response nor HTTP 503 during a real outage (seed {seed}); please report this as a bug"
         )
     styled("every response matches the run without faults", fg="green")
 

@@ -104,8 +104,8 @@ def elect(
     if decision.layers is None:
         need_mb = smallest_layer_mb(spec, settings)
         raise DoesNotFit(
-            f"{capacity_mb} MB are too small for one layer of {spec.name}: {need_mb - capacity_mb} MB short"
-            f" ({need_mb} needed)"
+            f"{capacity_mb} MB are too small for one layer of {spec.name}: {need_mb - capacity_mb} MB short "
+            f"({need_mb} needed); give the device more memory, or choose a smaller model"
         )
     if not as_json:
         typer.echo(str(decision.layers))
@@ -128,7 +128,7 @@ def plan(
     ] = None,
     speeds: Annotated[str, typer.Option("--speeds", help="Relative speeds of the devices, such as 1,1,2.")] = "",
     without: Annotated[
-        int | None, typer.Option("--without", help="Show the room after the loss of this node, counted from 1.")
+        int | None, typer.Option("--without", help="Show what happens if this device fails (1 is the first device).")
     ] = None,
     kv_reserve: Annotated[
         float | None,
@@ -300,7 +300,10 @@ def _gain(now: RoomPlan, then: RoomPlan) -> str:
     gains = (
         (then.covered and not now.covered, "all layers"),
         (then.context > now.context, f"a context of {then.context} tokens"),
-        (then.replicas > max(now.replicas, 1), f"{then.replicas} replicas (copies) of every layer"),
+        (
+            then.replicas > max(now.replicas, 1),
+            f"{then.replicas} replicas (copies) of every layer, so that the model survives a device failure",
+        ),
     )
     return " and ".join(words for applies, words in gains if applies)
 

@@ -90,7 +90,7 @@ class PlanSpeed:
             speeds = (f"{tokens_per_s(each):g} for {text}" for text, each in self.guessed_us.items())
             lines.append(f"  with speculative decoding (a small model predicts tokens): about {' and '.join(speeds)}")
         if self.assumed:
-            lines.append(f"  not measured, so estimated from this device's CPU: {', '.join(self.assumed)}")
+            lines.append(f"  speed not measured, so estimated from this device's CPU: {', '.join(self.assumed)}")
         return lines
 
 

@@ -42,7 +42,8 @@ Report = dict[str, Any]
 
 def selftest(
     model: Annotated[
-        str | None, typer.Argument(help="A stored model. Default: the smallest, or one with random weights.")
+        str | None,
+        typer.Argument(help="The downloaded model to test with. Default: the smallest, or one with random weights."),
     ] = None,
     state: StateDir = None,
     models_dir: ModelsDir = None,

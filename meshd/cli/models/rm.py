@@ -30,7 +30,8 @@ def remove(
     in_room: Annotated[
         bool | None,
         typer.Option(
-            "--room/--here", help="Unload and delete them on all devices of the room; or only delete them here."
+            "--room/--here",
+            help="Unload and delete the models on all devices of the room, or delete them only on this device.",
         ),
     ] = None,
     state: StateDir = None,
@@ -136,7 +137,10 @@ def _remove_here(meant: str, store: ModelStore, state: Path) -> None:
     server, weights_mb = (_server_of(model, state), held_mb(model)) if model else (None, 0)
     typer.echo(f"removed {meant}: {_freed(_delete(meant, store, state), weights_mb)}")
     if model is not None and model.path.exists() and model.manifest.spec.digest not in store.digests().values():
-        warn(f"{model.path} stays: it is a link, is in use, or has files that meshd did not make")
+        warn(
+            f"{model.path} stays: it is a link, is in use, or has files that meshd did not make; delete it by "
+            "hand if you no longer need it"
+        )
     everywhere = f"`meshd rm {meant} --room` removes it everywhere"
     if meant in map(stored_name, last_known_list(state)):
         warn(f"{meant} is still on the model list, so the room keeps serving it: {everywhere}")

@@ -115,7 +115,12 @@ def run(
     ] = False,
     kv_type: KvTypeOption = None,
     join: Annotated[
-        str | None, typer.Option("--join", metavar="HOST:PORT", help="Address of a room to join, if a node is started.")
+        str | None,
+        typer.Option(
+            "--join",
+            metavar="HOST:PORT",
+            help="The address of another meshd device to join. Ignored if meshd already runs here.",
+        ),
     ] = None,
     url: NodeUrl = None,
     state: StateDir = None,
@@ -594,7 +599,7 @@ class Launch:
         engine = engine_for_download(resources, gguf=gguf)
         verdict = _shortage_of_memory(resources, name, SizedModel.estimated(name, size_bytes, engine))
         if verdict and not self._from_disk:
-            _note(f"the room is at least {short_text(verdict)} for this file")
+            _note(f"the room is at least {short_text(verdict)} for this file; `meshd invite` adds a device's memory")
             _note("the model is stored now, and loads by itself when another device joins")
         require_engine(self._with_engine(resources, engine), name, engine)
 

@@ -55,7 +55,12 @@ def pull(
     ],
     layers: Annotated[
         LayerRange | None,
-        typer.Option("--layers", parser=_layers, metavar="A..B", help="Pull only these layers of a model in the room."),
+        typer.Option(
+            "--layers",
+            parser=_layers,
+            metavar="A..B",
+            help="Download only this range of layers of a model that the room already has.",
+        ),
     ] = None,
     *,
     quantize: Annotated[
@@ -71,7 +76,12 @@ def pull(
         ),
     ] = None,
     mmproj: Annotated[
-        Path | None, typer.Option("--mmproj", metavar="FILE", help="Use this vision projector for images.")
+        Path | None,
+        typer.Option(
+            "--mmproj",
+            metavar="FILE",
+            help="Use this vision projector (the mmproj file that lets the model read images).",
+        ),
     ] = None,
     allow_zeros: Annotated[
         bool,
@@ -230,7 +240,12 @@ def fetch(
             if facts.fault and variant is not None and variant.template is not None:
                 raise ModelRefused(f"--chat-template: {facts.fault}")
             if facts.fault or facts.warning:
-                warn(f"chat requests to this model will be refused: {facts.fault}" if facts.fault else facts.warning)
+                warn(
+                    f"chat requests to this model will be refused: {facts.fault}; pull it again with "
+                    "--chat-template FILE to supply a working chat template"
+                    if facts.fault
+                    else facts.warning
+                )
 
         quantised = ENGINES["llama"].installed
         keepers = None
@@ -265,8 +280,9 @@ def fetch(
         warn(f"this replaces the former {model.name} ({former[:8]}): the name now means {model.spec.digest[:8]}")
     if model.manifest.missing_files:
         warn(
-            f"{', '.join(model.manifest.missing_files)} missing: only the other layers can be served, and they cannot"
-            " be verified"
+            f"{', '.join(model.manifest.missing_files)} missing: only the other layers can be served, and "
+            "they cannot be verified; to get the whole model, pull it again from a source that has all its "
+            "files"
         )
     elif layers is None and not model.qspec.is_file() and not can_record(model.spec.dtype):
         missing = engine_of(model.spec.dtype).missing(model.spec.dtype)

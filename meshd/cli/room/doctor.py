@@ -46,7 +46,11 @@ def doctor(
     state: StateDir = None,
     as_json: Json = False,
     probe: Annotated[
-        bool, typer.Option("--probe/--no-probe", help="Check every peer's addresses and clock from here.")
+        bool,
+        typer.Option(
+            "--probe/--no-probe",
+            help="Also test the connection to every other device, and compare its clock with this one's.",
+        ),
     ] = True,
 ) -> None:
     """Diagnose problems, and suggest commands that fix them.

@@ -120,7 +120,10 @@ def _await_key(client: Client, *, was_ready: bool) -> None:
     """Wait for the node to restart with its new key, but wait only briefly for its model to reload."""
     with suppress(RequestFailed):  # A rejected request means that the node has restarted and now requires the key.
         if not wait_for(lambda: status_of(client).mesh_ids):
-            raise LocalError("the node did not restart with its new mesh key; see `meshd logs`, or run `meshd start`")
+            raise LocalError(
+                "the node did not restart with its new mesh key (the room's shared secret), so no invite was "
+                "created; see `meshd logs`, or run `meshd start`"
+            )
         if was_ready and not wait_for(lambda: status_of(client).state == ModelState.READY, JOIN_TIMEOUT_S):
             typer.echo("The node's model is still loading.", err=True)
 
@@ -214,7 +217,10 @@ def join(
     folder = state_dir(state)
     if is_bare_address(text) and _is_member(folder):
         if at_boot is not None or allow_upgrades is not None:
-            raise UsageError("--at-boot and --allow-upgrades go with an invite, not with an address")
+            raise UsageError(
+                "--at-boot and --allow-upgrades go with an invite, not with an address: leave them out, or "
+                "join with the link that `meshd invite` prints"
+            )
         _rejoin(text, folder, state)
         return
     invited = JoinLink.parse(text)
@@ -370,7 +376,11 @@ def _take_key(link: JoinLink, state: Path) -> str:
     except Forbidden:
         if held is None:
             raise
-        typer.echo("the invite is no longer valid, but this device has the room's mesh key already", err=True)
+        typer.echo(
+            "the invite is no longer valid, but this device has the room's mesh key already, so it needs no "
+            "invite to join",
+            err=True,
+        )
         return held.mesh_id()
     if ring is None or key not in ring.keys:
         consent.record(state, allowed=False)  # Any earlier consent to upgrades applied to a different room.
@@ -379,7 +389,11 @@ def _take_key(link: JoinLink, state: Path) -> str:
             former = path.with_name(f"{path.name}.{ring.mesh_id()}")
             mesh_key.save(former, ring)
             forget_conversations(state)
-            typer.echo(f"this device leaves its former room, whose mesh key is now in {former}", err=True)
+            typer.echo(
+                "this device leaves its former room, whose mesh key (the shared secret needed to rejoin) is "
+                f"now in {former}",
+                err=True,
+            )
         mesh_key.save(path, KeyRing((key,)))
     write_peers(state / "peers", seeds)
     return key.mesh_id()

@@ -40,7 +40,11 @@ def _with(path: Path, *keys: MeshKey) -> KeyRing:
 def _keyless(path: Path, state: Path) -> str:
     """Return a restart hint if a daemon runs without a key (and so on loopback only), else ""."""
     pid = None if file_exists(path, "--mesh-key") else holder_of(state)
-    return f"meshd (process {pid}) runs without a mesh key: stop it and start it again" if pid else ""
+    return (
+        f"meshd (process {pid}) runs without a mesh key: stop it and start it again so that it uses the key"
+        if pid
+        else ""
+    )
 
 
 def _print_kept(ring: KeyRing, *added: MeshKey) -> None:
@@ -160,7 +164,12 @@ def add(
 
 @app.command()
 def use(
-    mesh_id: Annotated[str | None, typer.Argument(help="The ID of the mesh key (default: the one added last).")] = None,
+    mesh_id: Annotated[
+        str | None,
+        typer.Argument(
+            help="The ID of the key to switch to, as `meshd key show` prints it (default: the one added last)."
+        ),
+    ] = None,
     state: StateDir = None,
     file: MeshKeyFile = None,
 ) -> None:
@@ -178,7 +187,10 @@ def use(
 
 @app.command()
 def drop(
-    mesh_id: Annotated[str | None, typer.Argument(help="The ID of the mesh key (default: the last).")] = None,
+    mesh_id: Annotated[
+        str | None,
+        typer.Argument(help="The ID of the key to remove, as `meshd key show` prints it (default: the last)."),
+    ] = None,
     state: StateDir = None,
     file: MeshKeyFile = None,
 ) -> None:

@@ -56,7 +56,15 @@ def status_summary(
         *(("warning", warning) for warning in status.warnings),
     ]
     if is_unavailable(status.beacon):
-        rows.append(("warning", f"the discovery beacon is {status.beacon}"))
+        rows.append(
+            (
+                "warning",
+                (
+                    f"the discovery beacon is {status.beacon}; it only helps to detect nearby devices, and the node "
+                    "keeps retrying"
+                ),
+            )
+        )
     table = Table(
         Column(style="bold", no_wrap=True), Column(overflow="fold"), box=None, show_header=False, pad_edge=False
     )

@@ -226,8 +226,11 @@ def hive_table(document: HiveDocument, gateways: Sequence[str] = ()) -> Renderab
     notes += [f"{each.text}: {each.remedy}" for each in document.no_trial or ()]
     notes += [f"{refused.name} gets no requests: {refused.reason}" for refused in document.not_admitted]
     notes += [f"{node.name} is not used: {node.reason}" for node in document.left_out]
-    notes += [f"{name} is overloaded, and refuses new requests" for name in document.jammed]
-    notes += [f"{name} is yielding to other programs on that device" for name in document.yielding]
+    notes += [f"{name} is overloaded, and refuses new requests until its load drops" for name in document.jammed]
+    notes += [
+        f"{name} is yielding to other programs on that device, so it gets less work until they finish"
+        for name in document.yielding
+    ]
     shown = [table] if document.stages else []
     return Group(headline(document), *shown, *map(Text, notes))
 
@@ -265,7 +268,13 @@ def routes_table(document: Mapping[str, Any]) -> RenderableType:
                 str(arm["samples"]),
             )
         tables.append(table)
-    return Group(*tables) if tables else Text("no routes yet (sequences of nodes that together run the whole model)")
+    return (
+        Group(*tables)
+        if tables
+        else Text(
+            "no routes yet (sequences of nodes that together run the whole model); `meshd doctor` shows what is missing"
+        )
+    )
 
 
 def status_table(document: Mapping[str, Any]) -> RenderableType:

@@ -56,9 +56,15 @@ _UNRESPONSIVE_TIMEOUT_S: Final = 30.0  # An installation counts as failed if the
 def upgrade(
     in_room: Annotated[bool, typer.Option("--room", help="Upgrade all devices to this one's version.")] = False,
     accept_gap: Annotated[
-        bool, typer.Option("--accept-gap", help="Also restart a device whose layers no other device has loaded.")
+        bool,
+        typer.Option(
+            "--accept-gap",
+            help="Also restart a device whose layers no other device has loaded; requests may fail while it restarts.",
+        ),
     ] = False,
-    downgrade: Annotated[bool, typer.Option("--downgrade", help="Also replace a newer version.")] = False,
+    downgrade: Annotated[
+        bool, typer.Option("--downgrade", help="Install this version even on devices that run a newer one.")
+    ] = False,
     timeout: Timeout = 600.0,
     state: StateDir = None,
 ) -> None:
@@ -208,7 +214,7 @@ class Rollout:
                 if runs is None
                 else f"runs {_named(runs)}: {runs.failure or 'meshd was reinstalled'}"
             )
-            raise LocalError(f"{name} {cause}; {stops}")
+            raise LocalError(f"{name} {cause}; {stops}; run `meshd logs` on that device to see why")
 
     def _install(self, node: PeerEntry, build: BuildWheel) -> str:
         """Install the build on a node. Return the reason for a failure, or "" on success."""

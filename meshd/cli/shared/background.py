@@ -180,7 +180,7 @@ def stop(state: Path) -> bool:
     give_up = time.monotonic() + STOP_S
     while pid in (holder_of(state), trial.watcher_of(state)):
         if time.monotonic() >= give_up:
-            raise LocalError(f"the node has not exited after {STOP_S:g} s: kill process {pid}")
+            raise LocalError(f"the node has not exited after {STOP_S:g} s: kill process {pid} by hand to stop it")
         time.sleep(_POLL_S)
     return True
 

@@ -83,7 +83,17 @@ def _in_room(client: Client, name: str, kv_type: str) -> str:
         if kv_type and row.digest and kv_type != (row.kv_type or F16):
             if not row.kv_type:
                 raise LocalError(_NO_KV_TYPES)
-            return row, Waiting("starting", None, ELECTION_S, f"{row.name} keeps its KV cache in {row.kv_type}"), False
+            return (
+                row,
+                Waiting(
+                    "starting",
+                    None,
+                    ELECTION_S,
+                    f"{row.name} keeps its KV cache in {row.kv_type} format (the KV cache is the memory that holds "
+                    "the context)",
+                ),
+                False,
+            )
         own = model_among(status_of(client).models, row.name)
         hive = hive_of(client, row.name) if own else None
         return row, waiting_for_listed(row, own, hive), row.state.loads_on_request or bool(hive and hive.idle)

@@ -233,7 +233,7 @@ def text_of(given: str, what: str) -> str:
     try:
         given.encode()
     except UnicodeEncodeError:
-        raise UsageError(f"{what} is not UTF-8 text") from None
+        raise UsageError(f"{what} is not UTF-8 text; convert it to UTF-8") from None
     return given
 
 
@@ -251,7 +251,7 @@ def typed(read: Callable[[TextIO], str]) -> str:
     try:
         return text_of(read(sys.stdin), "standard input").removeprefix("\ufeff")
     except UnicodeDecodeError:
-        raise UsageError("standard input is not UTF-8 text") from None
+        raise UsageError("standard input is not UTF-8 text; convert it to UTF-8") from None
 
 
 def can_ask() -> bool:

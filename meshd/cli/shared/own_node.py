@@ -73,7 +73,10 @@ def start(folder: Path) -> RunningNode:
         if isinstance(service, FileService):
             raise
         # On a Mac and on Windows, an owner who may stop the service may lack the right to start it.
-        warn(f"the node runs without its service until the next boot ({error.message})")
+        warn(
+            f"the node runs without its service until the next boot ({error.message}), so it will not be "
+            "restarted automatically if it crashes"
+        )
         return background.start(folder)
     return of_service(folder)
 

@@ -103,7 +103,8 @@ def unlist(client: Client, model: str, *, delete: bool = False) -> str:
     done = order(client, "unload", model=model, room=True, delete=delete)
     if done["unreached"]:
         typer.echo(
-            f"the change has not reached {', '.join(done['unreached'])} yet (not responding, or running an older meshd)",
+            f"the change has not reached {', '.join(done['unreached'])} yet (not responding, or running an "
+            "older meshd); until it does, the previous model list applies there",
             err=True,
         )
     return str(done["model"])

@@ -103,7 +103,7 @@ class SeenRoom:
 
 def _why_no_part(peer: PeerEntry) -> str:
     if peer.state == NodeStatus.DRAINING:
-        return "it is not accepting requests (drained)"
+        return "it is not accepting requests (drained); `meshd resume` on that device undoes that"
     if peer.blocked:
         return "it is on the block list"
     return peer.incompatible or "it was detected nearby, but there is no network connection to it"

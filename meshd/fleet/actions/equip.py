@@ -190,7 +190,7 @@ class EquipRun:
         if facts.running is None:
             plan.fault = plan.fault or ("meshd was not running" if facts.stamp else "")
             return
-        worker.doing("checking its daemon")
+        worker.doing("checking whether meshd responds")
         seen = worker.read_node(patient=True).node
         if seen is None:
             plan.fault = f"meshd (pid {facts.running}) did not answer"
@@ -384,7 +384,10 @@ class EquipRun:
         Once one device has failed to restart with ``changed`` settings, no other working device receives them.
         """
         if changed and self._canary is not None:
-            raise DeviceFailed(f"it keeps its settings, because {self._canary} did not come back with the new ones")
+            raise DeviceFailed(
+                f"it keeps its settings, because {self._canary} did not come back with the new ones; correct "
+                "the settings and run this again"
+            )
         self._give_settings(worker, plan)
         # A node with a different key and no peers is not in the room yet, so the room loses no layers when it restarts.
         outsider = plan.lonely and worker.facts.key not in ("", key_hash("\n".join(self.fleet.ledger.key)))
@@ -406,7 +409,7 @@ class EquipRun:
             seen = worker.read_node().node
             models = seen.status.models if seen else ()
             if any(each.is_pulling or each.state in (ModelState.LOADING, ModelState.PROVING) for each in models):
-                return " (it goes on loading; run this again, perhaps with a longer --wait)"
+                return " (the model is still loading; run this again, perhaps with a longer --wait)"
             worker.doing("going back to its former settings")
             worker.order("set_config", text=worker.facts.config)
             before = worker.ask("restart", DaemonRestart, hung=True).before
@@ -429,13 +432,18 @@ class EquipRun:
             elected = worker.ask("elect", ElectedRange, seed=self.room.http, capacity_mb=worker.device.capacity_mb)
             layers = elected.layers
             if layers is None:
-                worker.outcome.warnings.append(f"an entry without layers: {elected.reason}")
+                worker.outcome.warnings.append(
+                    f"this device will only forward requests, and run no part of the model: {elected.reason}"
+                )
                 return
         except DeviceFailed as failed:
             layers = self.room.in_turn()
             if layers is None:
                 return  # The daemon will choose its own range.
-            worker.outcome.warnings.append(f"the room could not be asked ({failed}); took a range in turn")
+            worker.outcome.warnings.append(
+                f"could not ask the room which layers it needs ({failed}), so this device starts with the same "
+                "layers as another node; meshd can rebalance them later"
+            )
         worker.order("set_range", digest=self.room.digest, layers=layers)
 
     def _wait_for_claim(self, worker: Worker) -> None:

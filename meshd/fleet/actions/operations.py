@@ -33,10 +33,12 @@ def status(fleet: Fleet) -> None:
         if facts.boot_warning:
             worker.outcome.warnings.append(facts.boot_warning)
         if facts.disk_free_mb < MIN_FREE_DISK_MB:
-            worker.outcome.warnings.append(f"its disk is full: {facts.disk_free_mb} MB are free")
+            worker.outcome.warnings.append(
+                f"its disk is full: {facts.disk_free_mb} MB are free; free some space on that device"
+            )
         if not facts.stamp:
             worker.outcome.warnings.append(
-                f"mass-equip's installation is missing; `mass-equip {worker.device}` makes it"
+                f"mass-equip's installation is missing; `mass-equip {worker.device}` reinstalls it"
             )
         if found.node is None:
             raise DeviceFailed(f"{found.silent}; `mass-equip {worker.device}` repairs it")
@@ -61,7 +63,10 @@ def _compare(fleet: Fleet) -> None:
     room = {witness.node_id, *(peer.node_id for peer in fleet.view.peers if peer.is_present)}
     for outcome in (worker.outcome for worker in fleet.well):
         if outcome.node_id not in room:
-            outcome.warnings.append(f"it is not in the room of {witness.name}, which the last line describes")
+            outcome.warnings.append(
+                f"it is not in the room of {witness.name}, which the last line describes; check the network "
+                "between the two devices, and run `meshd doctor` on this one"
+            )
         if outcome.status and outcome.status.version != witness.version:
             outcome.warnings.append(
                 f"{witness.name} runs {witness.version}; `mass-equip upgrade` brings all to one version"
@@ -73,7 +78,7 @@ def restart(fleet: Fleet, *, accept_gap: bool, dry_run: bool) -> None:
 
     def note_status(worker: Worker) -> None:
         if not worker.facts.stamp:
-            raise DeviceFailed("meshd is not installed here; equip it first")
+            raise DeviceFailed("meshd is not installed here; equip it first with `mass-equip USER@HOST`")
         if seen := worker.read_node().node:
             record_status(worker, seen)
 

@@ -40,7 +40,10 @@ def unreplicated_ranges(me: SeenPeer, peers: Iterable[SeenPeer], gone: Set[str] 
 
 def refusal(alone: list[str]) -> str:
     """Return the error message for a device that cannot be stopped because it has the only replica of some layers."""
-    return f"layers {', '.join(alone)} are on this device alone; add a device, or pass --accept-gap"
+    return (
+        f"layers {', '.join(alone)} are on this device alone; add a device, or pass --accept-gap to continue "
+        "anyway (requests may fail while this device is down)"
+    )
 
 
 def order(workers: list[Worker]) -> list[Worker]:
@@ -59,7 +62,9 @@ def restart(worker: Worker, fleet: Fleet, *, version: str, accept_gap: bool = Fa
             _wait_for_others(worker)
         worker.doing("draining")
         if left := worker.ask("drain", DrainResult, patience_s=DRAIN_S).left:
-            worker.outcome.warnings.append(f"restarted while work ran: {left}")
+            worker.outcome.warnings.append(
+                f"restarted before its requests had finished, so they may have been interrupted: {left}"
+            )
     worker.doing("restarting")
     before = worker.ask("restart", DaemonRestart, hung=hung).before
     worker.doing("waiting until it serves")
@@ -80,7 +85,7 @@ def _wait_for_others(worker: Worker) -> None:
             raise DeviceFailed(refusal(alone))
         return not alone
 
-    worker.doing(f"waiting up to {REDUNDANCY_S / 60:g} minutes until its layers are held elsewhere")
+    worker.doing(f"waiting up to {REDUNDANCY_S / 60:g} minutes until another device has loaded its layers")
     until(held_elsewhere, REDUNDANCY_S, lambda: refusal(alone))
 
 
@@ -90,20 +95,26 @@ def wait_until_admitted(worker: Worker, others: list[Worker], seen: SeenNode, wa
     watchers = [other for other in others if other.outcome.node_id not in (None, me)]
     if not watchers or not seen.status.layers:
         return
-    worker.doing("waiting until it is admitted")
+    worker.doing("waiting until another node has verified its output")
     lacking = ""
 
     def admitted() -> bool:
         nonlocal lacking
         view = first_view(watchers)
         if view is None:  # Unresponsive peers are not this node's fault, and they are restarted next.
-            worker.outcome.warnings.append("no other node answered, so none has confirmed that it is admitted")
+            worker.outcome.warnings.append(
+                "no other node answered, so none has confirmed that this device computes correctly; check with "
+                "`mass-equip status`"
+            )
             return True
         known = next((peer for peer in view.peers if peer.node_id == me), None)
         if known is None:
             lacking = f"{view.status.name} does not see it: is its mesh port (TCP and UDP) open to the others?"
             return False
-        lacking = f"{view.status.name} has not admitted it: {known.objection or 'no verdict yet'}"
+        lacking = (
+            f"{view.status.name} has not verified this device's output, and sends it no requests: "
+            f"{known.objection or 'no verdict yet'}"
+        )
         is_this_run = known.is_alive and known.epoch == seen.me.epoch
         # An idle model has been unloaded, so there is nothing for peers to verify.
         return is_this_run and (known.is_idle or known.admitted is True)

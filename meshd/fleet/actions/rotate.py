@@ -118,7 +118,7 @@ class Rotation:
             if not self.barred:
                 for worker in self.fleet.workers:
                     worker.outcome.warnings.append(
-                        "the interrupted rotation had been done; run this again for another key"
+                        "the interrupted rotation is now complete; run this again for another key"
                     )
                 return
         new = self._new_key()
@@ -136,7 +136,7 @@ class Rotation:
         worker.found = worker.read_facts()
         self.fleet.refuse_barred(worker)
         if not worker.facts.key:
-            raise DeviceFailed("it has no mesh key; equip it first")
+            raise DeviceFailed("it has no mesh key; equip it first with `mass-equip USER@HOST`")
         found = worker.read_node()
         if found.node is None:
             raise DeviceFailed(found.silent)
@@ -170,7 +170,13 @@ class Rotation:
             shown[:] = seen.status.mesh_ids if seen else []
             return bool(shown == ids)
 
-        until(taken_up, KEY_RELOAD_TIMEOUT_S, lambda: f"its daemon uses {shown or 'an unknown key'} instead of {ids}")
+        until(
+            taken_up,
+            KEY_RELOAD_TIMEOUT_S,
+            lambda: (
+                f"its daemon uses {shown or 'an unknown key'} instead of {ids}: the node has not loaded the new key yet"
+            ),
+        )
         worker.did(f"{step} ({ids[0]} sends)")
 
     def _require_no_failures(self, stopped: str) -> None:

@@ -46,7 +46,7 @@ class Upgrade:
         self.fleet.refuse_barred(worker)
         has = worker.facts.stamp
         if not has:
-            raise DeviceFailed("meshd is not installed here; equip it first")
+            raise DeviceFailed("meshd is not installed here; equip it first with `mass-equip USER@HOST`")
         if seen := worker.read_node().node:
             record_status(worker, seen)
         model = seen.status.model if seen else None

@@ -118,7 +118,10 @@ def _new_key(_request: Request) -> dict[str, Any]:
 
 def _api_key(request: Request) -> dict[str, Any]:
     if facts.key_hash(places.read_edited(places.state() / "mesh.key")) != request["ring_hash"]:
-        raise InstallFailed("it does not have the fleet's mesh key")
+        raise InstallFailed(
+            "it does not have the fleet's mesh key (the shared secret); run mass-equip on this device again to "
+            "install it"
+        )
     return {"key": must([places.meshd(), "key", "show", "--api"], "meshd key show").split()[-1]}
 
 

@@ -80,7 +80,9 @@ def receive(files: IO[bytes], folder: Path) -> None:
             tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, _path: member)
             tar.extractall(folder)  # noqa: S202 - An extraction filter is set where Python supports one.
     except tarfile.TarError as error:
-        raise InstallFailed(f"the files did not arrive whole: {error}") from None
+        raise InstallFailed(
+            f"the files did not arrive whole: {error}; check the connection and run this again"
+        ) from None
 
 
 def remove_home() -> None:

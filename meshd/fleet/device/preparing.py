@@ -26,7 +26,7 @@ def check(preparations: list[dict[str, Any]]) -> list[dict[str, str]]:
         if done.code == FINE:
             state, text = "fine", ""
         elif done.code == TO_DO and preparation["needs_root"] and privilege() == "user":
-            state, text = "warn", f"{preparation['change']}: needs root or sudo without a password"
+            state, text = "warn", f"{preparation['change']}: needs root or sudo without a password, so it was skipped"
         elif done.code == TO_DO:
             state, text = "todo", preparation["change"]
         else:
@@ -45,7 +45,9 @@ def do(preparation: dict[str, Any]) -> None:
     if done.code:
         raise InstallFailed(f"{preparation['change']}: {done.last_line}")
     if run(["sh", "-c", _PRELUDE + preparation["check"]], privileged=True).code == TO_DO:
-        raise InstallFailed(f"{preparation['change']}: applied, but had no effect")
+        raise InstallFailed(
+            f"{preparation['change']}: applied, but had no effect; make this change on the device by hand"
+        )
 
 
 def undo_all() -> list[str]:
@@ -58,7 +60,9 @@ def undo_all() -> list[str]:
     for script in scripts:
         done = run(["sh", "-e", "-c", _PRELUDE + read(script)], timeout_s=120, privileged=True)
         if done.code:
-            raise InstallFailed(f"undoing {script.name}: {done.last_line}; what was to be run is in {script}")
+            raise InstallFailed(
+                f"undoing {script.name}: {done.last_line}; to undo the change by hand, run the commands in {script}"
+            )
         script.unlink()
         undone.append(script.name)
     return undone

@@ -62,7 +62,7 @@ def _records(text: str) -> list[Record]:
     except csv.Error as error:
         raise Unreadable(f"line {start}: {error}") from None
     if found[-1][0] < reader.line_num and "".join(raw[found[-1][0] - 1 :]).count('"') % 2:
-        raise Unreadable(f"line {found[-1][0]}: a quote is not closed")
+        raise Unreadable(f"line {found[-1][0]}: a quote is not closed; add the closing quote")
     return [(number, cells) for number, cells in found if any(cells)]
 
 
@@ -98,7 +98,10 @@ def _named(header: Record, records: Sequence[Record], ignored: list[str]) -> Ite
     ignored += [name for name in names if name and name not in used]
     for number, cells in records:
         if any(cells[len(names) :]):
-            raise Unreadable(f"line {number}: {len(cells)} values for {len(names)} columns")
+            raise Unreadable(
+                f"line {number}: {len(cells)} values for {len(names)} columns; give one value per column, and "
+                "quote values that contain the separator"
+            )
         values = {name: cell for name, cell in zip(names, cells, strict=False) if cell and name in used}
         is_sum = number == records[-1][0] and re.fullmatch(r"(?i)(grand )?(total|sum):?", cells[0])
         if values and cells != names and not is_sum:

@@ -29,14 +29,14 @@ def rows(text: str) -> Iterator[Row]:
     document = user_text.parse_toml(text)
     lists = [name for name, value in document.items() if re.fullmatch(f"(?i){_NAMES}", name) and _is_nested(value)]
     if document and not lists:
-        raise Unreadable(f"{next(iter(document))!r} is no list of devices; write a [[device]] table for each")
+        raise Unreadable(f"{next(iter(document))!r} is not a list of devices; write a [[device]] table for each")
     shared = {name: value for name, value in document.items() if name not in lists}
     items = [item for name in lists for item in _items(document[name])]
     heads = [number for number, line in user_text.entries(text) if line.startswith("[")]
     for index, item in enumerate(items):
         where = (f"line {heads[index]}: " if len(heads) == len(items) else "") + f"device {index + 1}"
         if not isinstance(item, str | dict):
-            raise Unreadable(f"{where}: {item!r} is no [[device]] table")
+            raise Unreadable(f"{where}: {item!r} is not a [[device]] table")
         yield where, shared | ({"host": item} if isinstance(item, str) else item)
 
 

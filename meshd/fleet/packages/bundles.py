@@ -41,7 +41,9 @@ class Bundles:
         with self._locks.setdefault(place, threading.Lock()):
             failures = self._failures.setdefault(place, [])
             if not _is_current(place, pins):
-                worker.doing(f"fetching the wheels for {kind_of(facts)}, once for all devices of that kind")
+                worker.doing(
+                    f"fetching the wheels (Python packages) for {kind_of(facts)}, once for all devices of that kind"
+                )
                 _make(place, worker, order, () if cuda or failures else platform_flags(facts), failures)
         return sorted(place.glob("*.whl"))
 
@@ -64,7 +66,8 @@ def _make(place: Path, worker: Worker, order: dict[str, Any], flags: Sequence[st
         except DeviceFailed as failed:
             failures.append(f"on {worker.device}: {failed}")
     raise DeviceFailed(
-        f"no wheels for {kind_of(worker.facts)} ({'; '.join(failures[:2])}); bring them with --wheels DIR"
+        f"no wheels for {kind_of(worker.facts)} ({'; '.join(failures[:2])}); bring them with --wheels DIR, "
+        "a folder of Python packages that `pip wheel` built on such a device"
     )
 
 

@@ -40,7 +40,7 @@ from meshd.inference.llama_engine.kernels.build import targets_of
 from meshd.install import kernels
 from meshd.install.bootstrap import PIP_TIMEOUT_S, TORCH_INDEX, InstallFailed
 
-RETRY_HINT: Final = "run this again to retry, or accept it with --no-engine"
+RETRY_HINT: Final = "run this again to retry, or accept it with --no-engine (the device then only forwards requests)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +102,9 @@ class Installer:
             self._tidy(worker, DISK_MB[extra])
         # `worker.facts` now includes the space that was just freed.
         if engine is None and (reason := obstacle(extra, worker.facts)):
-            worker.outcome.warnings.append(f"an entry without layers: {reason}")
+            worker.outcome.warnings.append(
+                f"this device will only forward requests, and run no part of the model: {reason}"
+            )
             extra = ""
         stamp = self._wheel_set.stamp(extra=extra, system_site_packages=self._shares_system(worker))
         version = self._wheel_set.version
@@ -160,7 +162,9 @@ class Installer:
                 self._llama.wheel(worker)
             except DeviceFailed as failed:
                 if wanted.or_torch and not obstacle("engine", worker.facts):
-                    worker.outcome.warnings.append(f"it gets torch: {failed}")
+                    worker.outcome.warnings.append(
+                        f"it gets torch as its inference engine, because llama.cpp is unavailable: {failed}"
+                    )
                     return self.plan(worker, "torch")
         return wanted
 

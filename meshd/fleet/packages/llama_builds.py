@@ -63,7 +63,9 @@ class LlamaBuilds:
                 reasons.append(f"{archive.name}: {failed}")
             else:
                 self._archives[str(worker.device)] = hashed
-                worker.outcome.warnings.extend(f"not taken: {reason}" for reason in reasons)
+                worker.outcome.warnings.extend(
+                    f"skipped an unusable llama.cpp build, and chose another: {reason}" for reason in reasons
+                )
                 return
         if reasons:
             worker.outcome.warnings.append(f"no prebuilt llama.cpp, so it gets a compiled one ({'; '.join(reasons)})")

@@ -89,7 +89,7 @@ def extra_for(wish: InstallOptions, facts: DeviceFacts, *, room_engine: str = ""
 
 def obstacle(extra: str, facts: DeviceFacts) -> str:
     """Return why a device cannot use an engine, or "". Disk space is ignored if an engine is already installed."""
-    cure = "it could hold layers of a GGUF model"
+    cure = "it could hold layers of a GGUF model (pass --gguf)"
     if extra == "engine" and (facts.termux or facts.arch not in ENGINE_ARCHS):
         return f"there is no torch for {'Android' if facts.termux else facts.arch}; {cure}"
     if extra == "engine" and facts.ram_mb < ENGINE_RAM_MB:

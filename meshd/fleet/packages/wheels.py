@@ -162,7 +162,7 @@ def supplied(folder: Path) -> list[Path]:
             f"--wheels {folder}: no wheels there; fill it with `pip wheel`, or pass --wheels '' to download them"
         )
     if len(own) > 1:
-        raise LocalError(f"--wheels {folder}: {len(own)} wheels of meshd; leave the one that is meant")
+        raise LocalError(f"--wheels {folder}: {len(own)} wheels of meshd; keep only the one to install")
     return found
 
 

@@ -146,7 +146,7 @@ def _resume(drained: Sequence[PeerEntry]) -> tuple[str, str, tuple[str, ...]]:
     names = tuple(peer.name for peer in drained)
     held = ", ".join(f"{name} (drained) holds {peer.layers}" for name, peer in zip(names, drained, strict=True))
     command = " && ".join(shell("meshd", "resume", *at(peer)) for peer in drained)
-    return f"{held}: resume it", command, names
+    return f"{held}: resume it, so that it accepts requests again", command, names
 
 
 def _single(documents: Documents) -> Iterator[Finding]:

@@ -38,7 +38,10 @@ def short_context(model: OwnModel) -> Finding | None:
     """Return the finding for a short context that a KV cache in q8 would lengthen, or None."""
     if not model.context_with_q8:
         return None
-    text = f"the room holds only {model.context_length} tokens of context for {model.model}"
+    text = (
+        f"the room holds only {model.context_length} tokens of context for {model.model}, so longer "
+        "conversations do not fit"
+    )
     remedy = (
         "storing the context (KV cache) in 8 bits would raise the context length to about "
         f"{model.context_with_q8} tokens, but changes the output slightly"

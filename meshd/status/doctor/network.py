@@ -77,7 +77,10 @@ def _unreached(peer: PeerEntry) -> Iterator[Finding]:
 def _one_way(peer: PeerEntry) -> Iterator[Finding]:
     if peer.one_way and peer.is_present:
         name, port = peer.name, _port(peer)
-        text = f"the link with {name} is one-way: one side's packets do not arrive"
+        text = (
+            f"the link with {name} is one-way: one side's packets do not arrive, so the two devices may not work "
+            "together"
+        )
         remedy = f"open UDP and TCP port {port} on both devices (firewall, guest network, client isolation of the access point)"
         yield Finding("one_way_link", "error", text, remedy, shell("sudo", "ufw", "allow", port), (name,))
 
@@ -106,7 +109,12 @@ def _beacons(documents: Documents) -> Iterator[Finding]:
     if is_unavailable(documents.status.beacon):
         remedy = "the node keeps trying, so it needs no restart once that is fixed"
         yield Finding(
-            "no_beacon", "warning", f"--beacon is {documents.status.beacon}", remedy, shell("meshd", "status")
+            "no_beacon",
+            "warning",
+            f"--beacon is {documents.status.beacon}; until it works, this node cannot detect nearby devices "
+            "that have lost their network",
+            remedy,
+            shell("meshd", "status"),
         )
 
 
@@ -197,7 +205,10 @@ def _reach(probe: Probe, peer: PeerEntry | None) -> Iterator[Finding]:
             )
         elif outcome not in ("", "ok"):
             where = (peer.mesh if what == "mesh" else peer.http) or "its address"
-            text = f"{probe.name} announces the address {where}, which is unreachable from here ({outcome})"
+            text = (
+                f"{probe.name} announces the address {where}, which is unreachable from here ({outcome}), so "
+                "connections to it fail"
+            )
             remedy = "start that node with an address that the other devices can reach"
             command = shell("meshd", "start", "--advertise", f"ADDRESS:{_port(peer)}")
             yield Finding("unreachable_address", "error", text, remedy, command, (probe.name,))

@@ -161,7 +161,10 @@ def _versions(documents: Documents) -> Iterator[Finding]:
         return
     newest = max(counts, key=_version_key)
     behind = tuple(peer.name for peer in present if peer.version != newest)
-    text = f"versions differ: {', '.join(f'{count} x {version}' for version, count in sorted(counts.items()))}"
+    text = (
+        f"versions differ: {', '.join(f'{count} x {version}' for version, count in sorted(counts.items()))}; "
+        "older nodes may lack features and fixes"
+    )
     remedy = f"upgrade {', '.join(behind)} to {newest}, one at a time while the room keeps serving, {UPGRADED_IN}"
     yield Finding("version_mix", "warning", text, remedy, UPGRADE, behind)
 

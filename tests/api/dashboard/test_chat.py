@@ -138,7 +138,7 @@ def test_any_message_can_be_edited_and_every_version_stays(page, rig):
     first("Previous version")
     first("Previous version")
     assert shown() == ["one", "an answer", "two", "an answer"]
-    first("Edit the answer")
+    first("Edit the response")
     page.type(".editor textarea", ", mended")
     page.press("Enter")
     ask(page, "three")
@@ -373,7 +373,7 @@ def test_a_chat_goes_on_when_the_context_and_the_storage_are_full(page, rig):
     for letter in "xyz":
         assert ask(page, letter * 400) == "an answer"
     assert prompt(rig).startswith("user: yyy")
-    assert "1 earlier question left out" in page.text(ANSWER)
+    assert "1 earlier message left out" in page.text(ANSWER)
     assert "not saved" in page.text("#toast")
     ask(page, "w" * 1000)
     assert "a context of 1000" in page.text(f"{ANSWER} .failed")
@@ -395,7 +395,7 @@ def test_the_view_follows_an_answer_until_the_reader_scrolls_up(page, rig):
     page.until(at_end)
 
 
-@pytest.mark.parametrize(("accepted", "words"), [(3, " · 3 tokens sped up by drafts"), (0, "")])
+@pytest.mark.parametrize(("accepted", "words"), [(3, " · 3 tokens sped up by speculative decoding"), (0, "")])
 def test_drafts_are_shown_beside_the_speed_only_if_they_helped(page, rig, accepted, words):
     rig.chain.timings = replace(rig.chain.timings, drafted_tokens=4, accepted_tokens=accepted)
     ask(page, "hello")

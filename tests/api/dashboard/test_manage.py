@@ -65,7 +65,7 @@ def test_a_device_is_drained_after_a_confirmation_and_an_old_one_says_why_not(br
         assert "tiny cannot answer" in page.js("asked")
         confirming(page)
         page.click("[aria-label='Drain n2']")
-        shows(page, "#devices-said", "n2 hands its work over")
+        shows(page, "#devices-said", "n2 is moving its requests to other devices")
         page.click("[aria-label='Restart older']")
         shows(page, "#devices-said", "older runs an older meshd (0.1.0)")
         assert (nodes.done, page.violations()) == (["drain n2"], [])

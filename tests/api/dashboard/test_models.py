@@ -125,7 +125,7 @@ def test_devices_are_drained_restarted_and_removed_from_another_ones_page(browse
             page.activate(f"[aria-label='{label}']")
             shows(page, "#devices-said", said)
 
-        order("Drain n2", "n2 hands its work over")
+        order("Drain n2", "n2 is moving its requests to other devices")
         shows(page, "#device-list li:nth-child(2)", "drained")
         order("Resume n2", "n2 accepts requests again")
         order("Restart n2", "n2 is restarting")

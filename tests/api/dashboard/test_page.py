@@ -140,7 +140,7 @@ def test_every_width_fits_and_every_text_can_be_read(page: Page, width: int, dar
     assert (page.js(CONTRAST), page.violations()) == ([], [])
     page.tab_to("#model")
     page.press("ArrowDown")
-    shows(page, "#models[open]", "Started on a device itself")
+    shows(page, "#models[open]", "Started from a device's command line or settings")
     assert page.js("[model.value, localStorage['meshd.model']]") == ["tiny", '"tiny"']
     assert (page.js(CONTRAST), page.violations()) == ([], [])
     page.press("Escape")
@@ -241,8 +241,8 @@ def test_the_time_left_is_the_nodes_estimate_for_the_first_answer(page: Page) ->
           status: {{ ready_in_s: {ready_in_s}, models: [{{ model: 'm', pull: {{ stage: 'download', progress: 0.4 }} }}] }},
         }}).status))""")
 
-    assert headline({"m": 125}) == "Downloading, 40 %, first answer in about 2 minutes"
-    assert headline({"m": 11, "other": 125}) == "Downloading, 40 %, first answer in about 10 seconds"
+    assert headline({"m": 125}) == "Downloading, 40 %, first response in about 2 minutes"
+    assert headline({"m": 11, "other": 125}) == "Downloading, 40 %, first response in about 10 seconds"
     assert headline({}) == "Downloading, 40 %"  # it has stalled, or the node is an older one
 
 

@@ -101,7 +101,7 @@ def test_the_room_answers_and_survives_a_death_before_our_eyes(browser: Browser,
     assert "holds layers" in page.text("#finding-list")
     assert f"{victim} is dead" in page.text("#event-list").replace("\n", " ")
     text = answer(page)
-    page.activate("[aria-label='Copy answer']")
+    page.activate("[aria-label='Copy response']")
     shows(page, "#announcer", "Copied")
     page.tab_to("#chat-text")
     page.press("v", CTRL)

@@ -71,7 +71,9 @@ def test_what_failed_is_told(monkeypatch: pytest.MonkeyPatch, capsys: pytest.Cap
     with served(Rig()) as url:
         assert run(["bench", "--url", url, "--concurrency", "1", "--requests", "2"]) == 1
     said = capsys.readouterr()
-    assert said.err == "meshd: 2 requests failed, the first with: the room is full\n"
+    assert (
+        said.err == "meshd: 2 requests failed, the first with: the room is full; `meshd doctor` looks for the cause\n"
+    )
     assert "None" not in said.out
 
 

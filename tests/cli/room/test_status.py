@@ -52,7 +52,13 @@ def test_progress_reasons_and_warnings_are_never_hidden():
         "model b, fetching (25%)",
         "model c, no layers on this device, too large",
     ]
-    assert shown[-2:] == ["warning [/x] slow", "warning the discovery beacon is unavailable: off"]
+    assert shown[-2:] == [
+        "warning [/x] slow",
+        (
+            "warning the discovery beacon is unavailable: off; it only helps to detect nearby devices, "
+            "and the node keeps retrying"
+        ),
+    ]
 
 
 def told(rig, capsys, *words):

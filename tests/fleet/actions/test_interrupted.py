@@ -84,12 +84,15 @@ def test_a_device_that_got_another_address_stays_who_it_is(tmp_path: Path) -> No
     fleet = Fleet([ONE], lambda _device: device, ledger, wait_s=1.0)
     EquipRun(fleet, WISH, cargo(tmp_path), tmp_path).run()
     assert (fleet.outcomes[0].error, "identity" in device.asked) == ("", False)
-    assert fleet.outcomes[0].warnings[0] == "this is before under another name or address"
+    assert (
+        fleet.outcomes[0].warnings[0]
+        == "this is before under another name or address; the inventory now uses the new one"
+    )
     assert Ledger.load(tmp_path).devices == [ONE]
     both = Fleet([ONE, Device("alias")], lambda _device: device, ledger, wait_s=1.0)
     EquipRun(both, WISH, cargo(tmp_path), tmp_path).run()
     assert [(outcome.device, outcome.error) for outcome in both.outcomes] == [(ONE, "")]
-    assert "alias is the same device" in both.outcomes[0].warnings
+    assert "alias is the same device, so it is listed only once" in both.outcomes[0].warnings
     assert Ledger.load(tmp_path).devices == [ONE]
 
 

@@ -58,12 +58,18 @@ def test_good_settings_reach_every_device(tmp_path):
     assert all("other" in device.running for device in devices)
 
 
-@pytest.mark.parametrize(("model", "note"), [("typo", "back to its former settings"), ("large", "goes on loading")])
+@pytest.mark.parametrize(("model", "note"), [("typo", "back to its former settings"), ("large", "is still loading")])
 def test_a_device_that_does_not_come_back_stops_the_rollout(tmp_path, model, note):
     errors, (first, *others) = equipped(tmp_path, model=model)
     assert note in errors[0]
     assert (first.running == first.original) == (model == "typo")
-    assert errors[1:] == ["it keeps its settings, because a did not come back with the new ones"] * 2
+    assert (
+        errors[1:]
+        == [
+            "it keeps its settings, because a did not come back with the new ones; correct the settings and run this again"
+        ]
+        * 2
+    )
     assert all(device.config == device.original and "restart" not in device.asked for device in others)
 
 
@@ -92,7 +98,7 @@ def test_a_crash_loop_is_not_waited_out(tmp_path):
     readings = iter([{"pid": pid, "silent": "silent", "last_words": "no model"} for pid in (1, 2, None, 3, 4, None)])
     fleet = Fleet([ONE], lambda _device: Asker(), Ledger(tmp_path))
     fleet.workers[0].asker.ask = lambda _do, **_: next(readings)
-    with pytest.raises(StartupFailed, match="it ended 3 times: silent; its log ends: no model"):
+    with pytest.raises(StartupFailed, match="meshd exited 3 times while starting: silent; its log ends: no model"):
         wait_until_serving(fleet.workers[0], version="1", before=1, wait_s=600.0)
 
 

@@ -36,7 +36,7 @@ async function withRetries(job) {
   for (;;) {
     try {
       const files = kept.slice(0, dropped).flatMap((each) => each.files.map(({ name }) => ` and ${name}`));
-      const omitted = dropped > 0 && `${count(dropped, "earlier question")}${files.join("")} left out to fit the context window`;
+      const omitted = dropped > 0 && `${count(dropped, "earlier message")}${files.join("")} left out to fit the context window`;
       const cut = await stream(job, requestOf(job, kept.slice(dropped)));
       turn.note = [omitted, cut].filter(Boolean).join(" · ");
       return;

@@ -23,7 +23,7 @@ export class TooLong extends Unreadable {
 
 // `used` is the token count of the message's other documents.
 export async function readDocument(file, model, used) {
-  if (file.size > MAX_BYTES) throw new Unreadable("The file is larger than 20 MB.");
+  if (file.size > MAX_BYTES) throw new Unreadable("The file is larger than 20 MB. Attach a smaller file, or a part of it.");
   const bytes = new Uint8Array(await file.arrayBuffer());
   if (OFFICE.test(file.name)) throw new Unreadable("This format cannot be read. Save it as PDF or as plain text.");
   const context = (await tokenize(model, "Hello"))?.max_model_len;
@@ -82,7 +82,7 @@ function decodeText(bytes) {
   const whole = new TextDecoder(encoding).decode(bytes);
   // Tolerate a few control bytes, such as zeros in a log after a power failure. Binary files have many.
   if (countOf(/\0+|[\x01-\x06\x10-\x17]/g, whole) > Math.max(1, whole.length / 100))
-    throw new Unreadable("The file is neither text, a PDF nor an image.");
+    throw new Unreadable("The file is neither text, a PDF nor an image. Convert it to one of these formats.");
   const text = whole.replaceAll("\0", "").replace(/\r\n?/g, "\n").trimEnd();
   if (!text) throw new Unreadable("The file is empty.");
   if (encoding !== "windows-1252") {

@@ -39,10 +39,10 @@ export function makeTurn({ ask, correct, show }) {
     "span",
     { class: "redo" },
     tool("retry", "Retry", () => ask(turn().question)),
-    tool("edit", "Edit the answer", () => edit(words, turn().answer, "Save", correct)),
+    tool("edit", "Edit the response", () => edit(words, turn().answer, "Save", correct)),
     versions,
   );
-  const copy = copyButton("Copy answer", () => turn().answer);
+  const copy = copyButton("Copy response", () => turn().answer);
   const theirs = el(
     "div",
     { class: "theirs" },
@@ -79,7 +79,7 @@ export function fillTurn(item, turn, running, isPlain) {
   say(part(".mine .words"), withFewMarks(turn.question));
   say(part(".theirs h2"), shownName(turn.model) || "The room");
   part(".reasoning").hidden = !turn.reasoning;
-  say(part(".reasoning summary"), running && !turn.answer ? "Thinking …" : "Thoughts");
+  say(part(".reasoning summary"), running && !turn.answer ? "Thinking …" : "Reasoning");
   say(part(".reasoning p"), withFewMarks(turn.reasoning));
   patch(part(".remarks"), [
     ...turn.recoveries.map((text) => el("p", { class: "recovery" }, icon("swap"), text)),

@@ -9,17 +9,17 @@ import { button } from "../widgets.js";
 const TIMEOUT_MS = 30000;
 // Each action has a button label, a description and a confirmation message.
 const ACTIONS = {
-  drain: ["Drain", "The device moves its running requests to other devices, and accepts no new ones until you resume it.", "hands its work over"],
+  drain: ["Drain", "The device moves its running requests to other devices, and accepts no new ones until you resume it.", "is moving its requests to other devices"],
   resume: ["Resume", "", "accepts requests again"],
   restart: ["Restart", "The device moves its running requests to other devices, restarts meshd and loads its layers again.", "is restarting"],
   remove: [
     "Remove",
-    "The device forgets the mesh key and stops. Only a new invite brings it back. If meshd starts at boot there, run 'meshd service uninstall' on it too.",
+    "The device forgets the mesh key (the room's shared secret) and stops. Only a new invite brings it back. If meshd starts at boot there, run 'meshd service uninstall' on it too.",
     "is leaving the room",
   ],
 };
 const BLOCKING =
-  "The device is offline, so the other devices will block it. It keeps the mesh key: if the device was stolen, replace that key too ('meshd key new').";
+  "The device is offline, so the other devices will block it. It keeps the mesh key (the room's shared secret): if the device was stolen, replace that key too ('meshd key new').";
 let view = null;
 let admin = false;
 

@@ -118,7 +118,7 @@ function fillModel({ children: [facts, actions] }, model) {
 }
 
 function stateWords({ state, stage, progress, replicas, reason, context_length, note }) {
-  if (!state) return `Started on a device itself, ${note}`;
+  if (!state) return `Started from a device's command line or settings, ${note}`;
   if (state === "failed") return prose(reason);
   if (state === "loading") return [`${stageLabel(stage)}, ${percent(progress)}`, reason && `: ${reason}`];
   const context = context_length ? ` · reads ${count(context_length, "token")}` : "";
@@ -182,7 +182,7 @@ function fillDownload({ children: [facts, actions] }, { name, id, bytes }) {
 
 function fitWords({ devices, more_devices, cause }) {
   if (cause === "disk") return "Needs more disk space";
-  if (cause === "uncut") return "Needs a larger device";
+  if (cause === "uncut") return "Needs a device with more memory";
   if (more_devices) return `Needs ${more_devices === 1 ? "one more device" : `${more_devices} more devices`}`;
   return devices === 1 ? "Fits one device" : `Fits across ${devices} devices`;
 }

@@ -126,7 +126,7 @@ function figures({ running, timings, tokens, mode = "forwarded" }) {
 
 // Describes the decode speed and the number of accepted draft tokens, which does not reflect output quality.
 export function speedWords({ tokens_per_s, accepted_tokens }) {
-  const drafts = accepted_tokens ? [`${count(accepted_tokens, "token")} sped up by drafts`] : [];
+  const drafts = accepted_tokens ? [`${count(accepted_tokens, "token")} sped up by speculative decoding`] : [];
   return [`${tokens_per_s.toFixed(1)} tokens/s`, ...drafts];
 }
 

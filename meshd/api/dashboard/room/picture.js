@@ -62,7 +62,7 @@ function fillCard({ firstElementChild: card }, device) {
   patch(card.querySelector(".orb"), [icon(symbolOf(device))]);
   say(card.querySelector("b"), device.name);
   say(card.querySelector(".layers"), layersOf(device) ? `layers ${range(layersOf(device))}` : "");
-  say(card.querySelector(".facts"), device.beacon_only ? "beacon only" : (pick(STATES, state, null) ?? caption(device, hop)));
+  say(card.querySelector(".facts"), device.beacon_only ? "nearby, unreachable" : (pick(STATES, state, null) ?? caption(device, hop)));
 }
 
 // Returns the overall load progress. The device's own progress value restarts with each phase.

@@ -2,8 +2,8 @@
 
 import { count, duration, percent, pick, range } from "../dom.js";
 
-const ASK_NOW = "You can ask now. The answer starts as soon as the model is ready.";
-const IDLE = { kind: "idle", label: "Not loaded", text: "This model loads when you ask, so the first answer takes longer." };
+const ASK_NOW = "You can ask now. The response starts as soon as the model is ready.";
+const IDLE = { kind: "idle", label: "Not loaded", text: "This model loads when you ask, so the first response takes longer." };
 
 export const STATES = {
   suspect: "not responding",
@@ -128,7 +128,7 @@ function statusOf({ hive, status }, devices) {
     return { kind: "ready", label: "Ready", text: redundancy(hive, present, soleGateways(status, present)) };
   }
   if (hive.from_disk) {
-    return { kind: "ready", label: "Slow", text: `Layers ${hive.missing.map(range).join(", ")} run from a disk.` };
+    return { kind: "ready", label: "Slow", text: `Layers ${hive.missing.map(range).join(", ")} run from a disk. Responses are slower until a device loads them into memory.` };
   }
   const text = ASK_NOW;
   if (node.pull) {
@@ -173,13 +173,13 @@ function afterFailure(hive, subject) {
   const needed = [...slowdowns.keys()].filter((name) => slowdowns.get(name) === null);
   const isPending = (name) => hive.spare_pending?.some((each) => each.name === name);
   if (needed.length && needed.every(isPending)) return `A backup copy of the layers on ${needed.join(", ")} is being prepared.`;
-  if (needed.length) return `No other device has a backup of the layers on ${needed.join(", ")}, so a failure there interrupts the model.`;
+  if (needed.length) return `No other device has a backup of the layers on ${needed.join(", ")}, so a failure there interrupts the model. Invite another device to avoid that.`;
   return `If ${subject} fails, the model will keep running, at worst from a disk and ${slower(Math.max(...slowdowns.values()))}.`;
 }
 
-// "Loading, 40 %, first answer in about 2 minutes". The time is the node's estimate until the first answer, over all phases.
+// "Loading, 40 %, first response in about 2 minutes". The time is the node's estimate until the first answer, over all phases.
 export function headline({ label, progress, readyIn }) {
   const done = progress === undefined || progress >= 1 ? "" : percent(progress);
-  const left = readyIn === undefined ? "" : `first answer in about ${duration(readyIn)}`;
+  const left = readyIn === undefined ? "" : `first response in about ${duration(readyIn)}`;
   return [label, done, left || (progress >= 1 && "almost done")].filter(Boolean).join(", ");
 }
