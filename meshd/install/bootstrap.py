@@ -32,7 +32,7 @@ import time
 import urllib.error
 import urllib.request
 import zipfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final
 from urllib.parse import unquote, urljoin, urlsplit
@@ -49,6 +49,10 @@ PIP_SHA256: Final = "6d67a2b4e7f14d8b31b8b52648866fa717f45a1eb70e83002f4331d07e9
 TORCH_INDEX: Final = "https://download.pytorch.org/whl/cpu"
 # A progress line is printed at this interval during a long installation step.
 PROGRESS_S: Final = 10.0
+# A running command's ``watch`` callback is called at this interval.
+WATCH_S: Final = 1.0
+# Precompiling is skipped, because only a small fraction of the modules of torch and transformers is ever imported.
+PIP_INSTALL: Final = ("install", "--no-compile", "--prefer-binary")
 # pip is killed after this long. The limit is generous, as a single-board computer may have to compile packages.
 PIP_TIMEOUT_S: Final = 4 * 3600.0
 # A marker file of this name in the engines folder stops nodes from installing an engine automatically.
@@ -120,11 +124,12 @@ def pip(
     *,
     progress: bool = True,
     env: Mapping[str, str] | None = None,
+    watch: Callable[[int], None] = lambda _pid: None,
 ) -> str:
     """Run pip with the arguments ``words`` and return its output.
 
-    ``python`` is an interpreter, or a complete command that runs pip. Raises InstallFailed with ``failure`` and the
-    cause.
+    ``python`` is an interpreter, or a complete command that runs pip. ``watch`` is called periodically with pip's
+    process id, and may kill it and raise. Raises InstallFailed with ``failure`` and the cause.
     """
     # Without -Xutf8, Python on Windows writes to pipes in the local code page, and pip crashes on paths outside it.
     runner = [python, "-I", "-Xutf8", "-m", "pip"] if isinstance(python, Path) else python
@@ -138,15 +143,19 @@ def pip(
         pieces: list[bytes] = []
         reader = threading.Thread(target=_collect, args=(process.stdout, pieces), daemon=True)
         reader.start()
-        reader.join(PROGRESS_S)
+        interval_s = min(WATCH_S, PROGRESS_S)
+        next_note_s = PROGRESS_S
+        reader.join(interval_s)
         while reader.is_alive():
+            watch(process.pid)
             passed_s = time.monotonic() - began
             if passed_s > PIP_TIMEOUT_S:
                 process.kill()
                 raise InstallFailed(f"{failure}: pip has not ended after {PIP_TIMEOUT_S / 3600:g} hours")
-            if progress:
+            if progress and passed_s >= next_note_s:
+                next_note_s = passed_s + PROGRESS_S
                 note(f"  {passed_s:.0f} s: {pip_step(b''.join(pieces).decode(errors='replace'))}")
-            reader.join(PROGRESS_S)
+            reader.join(interval_s)
     output = b"".join(pieces).decode(errors="replace")
     if process.returncode:
         kind = PackageMissing if _missing_package(output) else InstallFailed
@@ -183,8 +192,7 @@ def _termux_variables() -> dict[str, str]:
 def pip_install(python: Path, what: str, arguments: Sequence[str], **variables: str) -> bool:
     """Run ``pip install``. Return whether it changed anything. Raises InstallFailed."""
     note(f"installing {what}")
-    # Precompiling is skipped, because only a small fraction of the modules of torch and transformers is ever imported.
-    words = ["install", "--no-compile", "--prefer-binary", *arguments]
+    words = [*PIP_INSTALL, *arguments]
     output = pip(python, f"{what} cannot be installed", words, env=variables)
     # With PIP_QUIET there is no output, so assume that something changed.
     return not output or "Successfully installed" in output

@@ -13,13 +13,13 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from meshd import system
-from meshd.install.bootstrap import InstallFailed
+from meshd.install.bootstrap import WATCH_S, InstallFailed
 
 SYSTEM_UNIT = Path("/etc/systemd/system/meshd.service")
 # At most this many bytes of a script's output or of a log are returned.
@@ -86,6 +86,24 @@ def must(argv: Sequence[str | Path], what: str = "", *, cure: str = "", **option
     if done.code:
         raise InstallFailed(f"{what or ' '.join(map(str, argv))}: {done.last_line}{cure and '; '}{cure}")
     return done.text
+
+
+def must_watched(argv: Sequence[str | Path], what: str, watch: Callable[[int], None], *, timeout_s: float) -> None:
+    """Run a command like `must`, and call ``watch`` periodically with its process id. ``watch`` may kill it and raise."""
+    give_up = time.monotonic() + timeout_s
+    streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    with subprocess.Popen(argv, encoding="utf-8", errors="replace", **streams) as process:  # noqa: S603 - meshd builds this command itself.
+        while time.monotonic() < give_up:
+            try:
+                output, _ = process.communicate(timeout=WATCH_S)
+            except subprocess.TimeoutExpired:
+                watch(process.pid)
+                continue
+            if process.returncode:
+                raise InstallFailed(f"{what}: {CommandResult(process.returncode, output).last_line}")
+            return
+        kill_tree(process.pid)
+    raise InstallFailed(f"{what}: timed out after {timeout_s:g} s")
 
 
 def run_script(script: str, path: str, timeout_s: float) -> CommandResult:

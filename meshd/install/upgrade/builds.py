@@ -11,6 +11,7 @@ import shutil
 import zipfile
 import zlib
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from importlib import metadata
 from pathlib import Path
 from typing import Final
@@ -52,13 +53,8 @@ def prepare(sent: BuildWheel, config: Config, argv: Sequence[str], refusal: Call
     """Install a build into a new overlay and return the overlay's folder.
 
     The build must import and accept the settings in ``argv``. ``refusal`` returns why the owner no longer allows the
-    build, or "". It is checked around each step that runs received code.
+    build, or "". It is checked before, during and after each step that runs received code.
     """
-
-    def require_consent() -> None:
-        if reason := refusal():
-            raise InstallFailed(reason)
-
     files, place = files_untrusted(sent), None
     try:
         place = overlay.make(config.state)
@@ -70,11 +66,10 @@ def prepare(sent: BuildWheel, config: Config, argv: Sequence[str], refusal: Call
         needs = [
             line for found in metadata.distributions(name="meshd", path=[str(site)]) for line in found.requires or ()
         ]
-        require_consent()
-        _add_packages(python, set(needs) - set(metadata.requires("meshd") or ()), config, require_consent)
-        require_consent()
-        shell.must([python, "-P", "-c", _CHECK, *argv], "it does not run here", timeout_s=600)
-        require_consent()
+        _require_consent(refusal)
+        _add_packages(python, set(needs) - set(metadata.requires("meshd") or ()), config, refusal)
+        _run_step([python, "-P", "-c", _CHECK, *argv], "it does not run here", refusal, timeout_s=600)
+        _require_consent(refusal)
     except (InstallFailed, OSError, metadata.PackageNotFoundError) as error:
         if place is not None:
             shutil.rmtree(place, ignore_errors=True)
@@ -82,15 +77,27 @@ def prepare(sent: BuildWheel, config: Config, argv: Sequence[str], refusal: Call
     return place
 
 
-def _add_packages(python: Path, changed: Iterable[str], config: Config, require_consent: Callable[[], None]) -> None:
+def _require_consent(refusal: Callable[[], str], pid: int | None = None) -> None:
+    """If the owner has withdrawn consent, kill the running step ``pid`` and raise InstallFailed."""
+    if reason := refusal():
+        if pid is not None:
+            shell.kill_tree(pid)
+        raise InstallFailed(reason)
+
+
+def _run_step(command: Sequence[str | Path], what: str, refusal: Callable[[], str], *, timeout_s: float) -> None:
+    _require_consent(refusal)
+    shell.must_watched(command, what, partial(_require_consent, refusal), timeout_s=timeout_s)
+
+
+def _add_packages(python: Path, changed: Iterable[str], config: Config, refusal: Callable[[], str]) -> None:
     """Install a build's changed requirements, both for meshd itself and for the installed engines."""
     if own := sorted(line for line in changed if "extra ==" not in line):
         bootstrap.ensure_pip(python)
-        bootstrap.pip_install(python, "its dependencies", [*(["--no-index"] if config.offline else []), *own])
+        words = [*bootstrap.PIP_INSTALL, *(["--no-index"] if config.offline else []), *own]
+        bootstrap.pip(python, "its dependencies cannot be installed", words, watch=partial(_require_consent, refusal))
     for kind in ENGINES.values():
         if kind.installed and any(f'extra == "{kind.extra}"' in line for line in changed):
-            require_consent()
             words = ["install", kind.choice, "--no-restart", "--state-dir", str(config.state)]
-            shell.must(
-                module_command("meshd", *words, python=python), f"its engine {kind.choice}", timeout_s=PIP_TIMEOUT_S
-            )
+            command = module_command("meshd", *words, python=python)
+            _run_step(command, f"its engine {kind.choice}", refusal, timeout_s=PIP_TIMEOUT_S)

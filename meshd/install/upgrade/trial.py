@@ -34,6 +34,8 @@ LISTEN_S: Final = 60.0  # The new build must start listening within this time. I
 HAND_OVER_S: Final = 600.0  # A restarting node has this long to hand over its running requests.
 _POLL_S: Final = 0.1
 _CONSENT_POLL_S: Final = 1.0
+# After the owner withdraws consent, the new build has this long to stop before it is killed.
+_WITHDRAWN_STOP_S: Final = 3.0
 # This subfolder of the state folder holds the lock file of the process that monitors the new build.
 _WATCHER_FOLDER: Final = "trial"
 
@@ -98,7 +100,7 @@ def run(
             start = WorkLimit(LISTEN_S, partial(system.processor_s, child.pid), began)
             if failure := _watch(child, partial(overdue, start), alive):
                 system.ask_to_stop(child.pid)
-                give_up = time.monotonic() + STOP_S / 2
+                give_up = time.monotonic() + (_WITHDRAWN_STOP_S if trial.refusal() else STOP_S / 2)
                 if _watch(child, lambda: "hangs" if time.monotonic() > give_up else "", alive):
                     shell.kill_tree(child.pid)
         if not failure and (shell.read(verdict), child.returncode) == (KEPT, 0):

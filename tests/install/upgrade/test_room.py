@@ -161,12 +161,14 @@ def upgrade(folder, checkout, *words):
 
 
 @pytest.mark.soak
-def test_a_room_is_upgraded_under_load_and_a_broken_build_stops_at_the_first_device(tmp_path):
+def test_a_room_is_upgraded_under_load_and_a_broken_build_stops_at_the_first_device(tmp_path, monkeypatch):
+    monkeypatch.delenv("PYTHONPATH", raising=False)  # A checkout on that path would shadow the new build.
     with joined(tmp_path, second=["--allow-upgrades"], third=[]) as folders, asked(*folders.values()):
         broken = upgrade(folders["first"], builds.copy(tmp_path / "broken", "8", builds.CRASHES), "--room")
-        assert (broken.returncode, f"status 2. It was rolled back to {__version__}" in broken.stderr) == (1, True), (
-            broken.stderr
-        )
+        assert (broken.returncode, f"status 2. The device was rolled back to {__version__}" in broken.stderr) == (
+            1,
+            True,
+        ), broken.stderr
         assert not (folders["second"] / "envs").exists()
         done = upgrade(folders["first"], builds.copy(tmp_path / "newer", "9"), "--room")
         assert (done.returncode, "third: skipped" in done.stdout) == (0, True), done.stderr

@@ -15,7 +15,7 @@ from meshd.cli.room import invite
 from meshd.cli.room.upgrade import Rollout
 from meshd.cli.shared import background
 from meshd.config import Config, as_given
-from meshd.errors import UsageError
+from meshd.errors import LocalError, UsageError
 from meshd.install import bootstrap, overlay, wheel
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.upgrade import builds, consent, mailbox, trial
@@ -170,3 +170,16 @@ def test_a_laptop_with_an_empty_battery_is_left_alone_and_does_not_stop_the_upgr
     rollout.run(BuildWheel("1", BUILD, WHEEL), [laptop, desk], downgrade=False)
     said = capsys.readouterr().out
     assert ("laptop: skipped, because the device is on battery" in said, "1 of 2" in said) == (True, True)
+
+
+@pytest.mark.parametrize(("reported", "shown"), [("it was refused", "wrong results"), ("it crashed", "it crashed")])
+def test_a_rollback_names_its_cause_and_not_the_commands_own_refusal(monkeypatch, reported, shown):
+    monkeypatch.setattr("meshd.cli.room.upgrade._with_kernels_for", Mock())
+    before = NodeBuild("1", "0" * 64, "idle", failure=reported)
+    rollout = Mock(spec=Rollout, _timeout_s=1)
+    rollout._install.return_value = ""
+    rollout._wait_until_redundant.return_value = []
+    rollout._try.return_value = "wrong results"
+    rollout._until_it_serves.return_value = before
+    with pytest.raises(LocalError, match=f": {shown}. The device was rolled back to 1"):
+        Rollout._upgrade(rollout, read(PeerEntry, peer("n1", None)), before, BuildWheel("2", BUILD, WHEEL))
