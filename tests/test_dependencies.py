@@ -25,3 +25,12 @@ def test_a_new_major_version_is_tried_before_users_get_it(required: Requirement)
     exact = required.name == "llama-cpp-python"  # meshd relies on its insides
     assert {bound.operator for bound in required.specifier} == ({"=="} if exact else {">=", "<"})
     assert PINNED[canonicalize_name(required.name)] in required.specifier
+
+
+def test_a_node_without_a_package_index_can_upgrade() -> None:
+    """A node runs pip for every core requirement that is new to it, so further libraries belong in an extra."""
+    released = (
+        "trio h11 msgspec cryptography zeroconf jeepney ifaddr psutil xxhash prometheus-client platformdirs jinja2 "
+        "tokenizers llguidance pillow huggingface-hub socksio gguf pypdfium2 segno typer rich httpx anyio"
+    )
+    assert {Requirement(line).name for line in PROJECT["dependencies"]} <= set(released.split())

@@ -133,11 +133,14 @@ class Network:
             mesh=sockets.mesh,
             addresses=self._own_addresses,
             keyed=ring is not None,
+            may_install=config.may_install,
         )
         self.gate = RemoteGate(roster, log, self.links, state=config.state, seeds=(*config.join, *config.next))
         self.gossip.accepts_datagram = self.gate.accepts_datagram
         self.gossip.may_send_to = self.gate.may_send_to
         self.home_check = HomeCheck(self._lost_home, self._own_addresses, self.links.dial)
+        roster.changed.subscribe(lambda _directory: self.home_check.wake())
+        self.remote.changed.subscribe(self.home_check.wake)
         self.join_check = JoinCheck(
             config.join,
             lambda: bool(roster.directory.peers),

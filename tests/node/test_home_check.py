@@ -39,7 +39,7 @@ def dns(monkeypatch):
     ("home", "own", "error", "cause", "command"),
     [
         (PUBLIC, [LAN], LinkLost("no answer"), "public address has changed", "meshd join ADDRESS"),
-        (NAME, [LAN], LinkLost("no answer"), "still leads to a former address", "meshd join ADDRESS"),
+        (NAME, [LAN], LinkLost("no answer"), "DNS record is out of date", "meshd join ADDRESS"),
         (MISSPELT, [LAN], None, "does not resolve", "meshd join ADDRESS"),
         (MISSPELT, [], None, "has no network", "meshd status"),
         (NAME, [LAN], WrongPeer("another mesh"), "another mesh", "meshd join LINK"),
@@ -60,6 +60,25 @@ def test_the_cause_is_named_until_home_is_back(home, own, error, cause, command)
     assert check.finding.command == command
     lost_home.return_value = None
     assert check.finding is None
+
+
+def test_it_polls_only_while_home_is_lost():
+    lost_home = Mock(return_value=None)
+    dial = AsyncMock(side_effect=LinkLost("no answer"))
+    check = HomeCheck(lost_home, list, dial)
+
+    async def play():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(check.run)
+            await trio.sleep(100 * CHECK_S)
+            lost_home.assert_called_once()
+            lost_home.return_value = PUBLIC
+            check.wake()
+            await trio.sleep(3.5 * CHECK_S)
+            nursery.cancel_scope.cancel()
+
+    trio.run(play, clock=MockClock(autojump_threshold=0))
+    assert dial.call_count == 3
 
 
 def test_home_is_lost_only_if_it_has_fallen_silent():

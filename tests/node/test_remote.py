@@ -14,7 +14,8 @@ from meshd.api.admin.remote import RemoteRoutes
 from meshd.api.http.message import Request
 from meshd.cli import main
 from meshd.errors import CallerError, Conflict, Unauthorized
-from meshd.node.remote import choice, upnp
+from meshd.install import bootstrap
+from meshd.node.remote import choice, library, upnp
 from meshd.node.remote.choice import RemoteChoice
 from meshd.node.remote.router import RouterError, Rule
 from meshd.node.remote.service import CHECK_S, RemoteService
@@ -88,8 +89,10 @@ def dns(monkeypatch):
     return records
 
 
-def service(state, *, mesh=ANY, own=(DESK,), keyed=True):
-    return RemoteService(Mock(), "a" * 32, state=state, mesh=mesh, addresses=lambda: own, keyed=keyed)
+def service(state, *, mesh=ANY, own=(DESK,), keyed=True, may_install=False):
+    return RemoteService(
+        Mock(), "a" * 32, state=state, mesh=mesh, addresses=lambda: own, keyed=keyed, may_install=may_install
+    )
 
 
 def switched_on(state, address=None, **node):
@@ -362,6 +365,51 @@ def test_without_the_library_it_says_what_to_forward(tmp_path, monkeypatch):
     monkeypatch.setattr(upnp, "discover", Mock(side_effect=ImportError))
     with pytest.raises(Conflict, match=f"async-upnp-client.*{FORWARD}"):
         trio.run(service(tmp_path).turn_on, None)
+
+
+@pytest.fixture
+def pip(monkeypatch, router):
+    """A fake pip. The UPnP library is missing until pip has run without an error."""
+    pip = Mock()
+
+    def discover(_hosts):
+        if not pip.called or pip.side_effect:
+            raise ImportError
+        return installed(_hosts)
+
+    installed = upnp.discover
+    monkeypatch.setattr(upnp, "discover", discover)
+    monkeypatch.setattr(sys, "base_prefix", "not the virtual environment")
+    monkeypatch.setattr(bootstrap, "ensure_pip", Mock())
+    monkeypatch.setattr(bootstrap, "pip", pip)
+    return pip
+
+
+def test_remote_on_installs_the_library(tmp_path, router, pip):
+    switched_on(tmp_path, may_install=True)
+    assert (router.rows, pip.call_count) == (rows(8091), 1)
+
+
+def test_an_upgraded_node_warns_and_retries_until_it_has_the_library(tmp_path, router, pip):
+    choice.save(tmp_path, RemoteChoice())
+    remote = service(tmp_path, may_install=True)
+    clock = MockClock()
+    pip.side_effect = bootstrap.PackageMissing("no index")
+    for _ in range(2):
+        trio.run(remote._check, clock=clock)
+        assert "UPnP library is missing (no index)" in remote.warnings[0]
+    pip.assert_called_once()
+    pip.reset_mock(side_effect=True)
+    clock.jump(library.RETRY_S)
+    trio.run(remote._check, clock=clock)
+    assert (router.rows, remote.warnings) == (rows(8091), [])
+
+
+def test_an_offline_node_installs_nothing_and_a_public_one_needs_no_library(tmp_path, pip):
+    choice.save(tmp_path, RemoteChoice())
+    assert "`offline`" in checked(service(tmp_path)).problem
+    assert checked(service(tmp_path, own=[Endpoint("203.0.113.7", 8091)])).by == "none"
+    pip.assert_not_called()
 
 
 def test_an_address_by_hand_replaces_the_mapping_and_a_public_device_needs_none(tmp_path, router):

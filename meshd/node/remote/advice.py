@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Final
 
 from meshd.errors import Conflict
@@ -24,6 +25,16 @@ class NoRouter(NotForwarded):
 
     def __init__(self, target: Endpoint) -> None:
         super().__init__("no router answers by UPnP", f"switch that on in its settings, or {by_hand(target)}")
+
+
+class LibraryMissing(NotForwarded):
+    """The UPnP library is not installed, or cannot be imported."""
+
+    def __init__(self, reason: str, target: Endpoint) -> None:
+        super().__init__(
+            f"the port is not forwarded, because the UPnP library is missing ({reason})",
+            f"run `{sys.executable} -m pip install async-upnp-client`, or {by_hand(target)}",
+        )
 
 
 class Paused(NotForwarded):

@@ -19,7 +19,7 @@ CHECK_S: Final = 5.0
 _DNS_TIMEOUT_S: Final = 5.0
 _JOIN: Final = "meshd join ADDRESS"
 _NEW_ADDRESS_HINT: Final = (
-    f"Get the present address from `meshd remote status` at home or the router's app, and run `{_JOIN}` here"
+    f"Get the current address from `meshd remote status` at home or the router's app, and run `{_JOIN}` here"
 )
 
 
@@ -45,6 +45,7 @@ class HomeCheck:
         self._dial = dial
         self._error: MeshdError | None = None
         self._has_checked = False
+        self._changed = trio.Event()
 
     @property
     def finding(self) -> Finding | None:
@@ -55,13 +56,20 @@ class HomeCheck:
         cause, remedy, command = _explain(home, self._error, has_network=bool(self._addresses()))
         return Finding("home_unreachable", "error", f"the room cannot be reached: {cause}", remedy, command)
 
+    def wake(self) -> None:
+        """Schedule a check, because the result of ``lost_home`` may have changed."""
+        self._changed.set()
+
     async def run(self) -> None:
-        """Check periodically whether the home network is reachable, and update `finding`, until cancelled."""
+        """Update `finding` periodically while the home network is unreachable, and otherwise wait for `wake`."""
         while True:
+            self._changed = trio.Event()
             await trio.sleep(CHECK_S)
             home = self._lost_home()
             self._error = await self._try(home) if home else None
             self._has_checked = True
+            if home is None:
+                await self._changed.wait()
 
     async def join(self, address: Endpoint) -> None:
         """Connect to the member at ``address``, through which this node discovers the others. Raises Conflict."""
@@ -99,22 +107,26 @@ def _explain(home: Endpoint, error: MeshdError | None, *, has_network: bool) -> 
     ``error`` is None until a connection attempt has failed.
     """
     if isinstance(error, HelloRefused):
-        return error.message, "that must be changed at home. This device then rejoins by itself", "meshd status"
+        return (
+            error.message,
+            "allow the connection on the node at home. This device then rejoins automatically",
+            "meshd status",
+        )
     if isinstance(error, WrongPeer):
-        cause = f"a node answers at home's address, but makes no link with this one ({error.message})"
-        remedy = "the mesh key has probably changed: have `meshd invite` run at home, and run `meshd join LINK` here"
+        cause = f"a node responds at the room's public address, but the handshake fails ({error.message})"
+        remedy = "the mesh key has probably changed: run `meshd invite` at home, then `meshd join LINK` here"
         return cause, remedy, "meshd join LINK"
     if not has_network:
-        return "this device has no network", "connect it, and it finds the room by itself", "meshd status"
+        return "this device has no network", "connect it to a network, and it rejoins automatically", "meshd status"
     if isinstance(error, _Unresolved):
         return (
             error.message,
             f"check this device's internet connection, and the name's DNS record. {_NEW_ADDRESS_HINT}",
             _JOIN,
         )
-    stale = "the public address has changed" if is_literal(home.host) else "the name still leads to a former address"
+    stale = "the public address has changed" if is_literal(home.host) else "its DNS record is out of date"
     cause = (
-        f"no member answers on this network, nor at home's public address {home}. Either {stale},"
+        f"no member responds on this network or at the room's public address {home}. Either {stale},"
         " or the device with remote access is off or has closed its port"
     )
-    return cause, f"check that this network lets you reach the internet. {_NEW_ADDRESS_HINT}", _JOIN
+    return cause, f"check this device's internet connection. {_NEW_ADDRESS_HINT}", _JOIN

@@ -16,8 +16,9 @@ from meshd.eventlog import EventLog
 from meshd.gossip.addresses import is_literal
 from meshd.gossip.service import literals
 from meshd.node.remote import advice, choice
-from meshd.node.remote.advice import NoRouter, NotForwarded, Paused
+from meshd.node.remote.advice import LibraryMissing, NoRouter, NotForwarded, Paused
 from meshd.node.remote.choice import RemoteChoice
+from meshd.node.remote.library import LibraryInstaller
 from meshd.node.remote.router import is_overlay, is_routable
 from meshd.node.remote.upnp import PortForward, PortMapping
 from meshd.signals import Signal
@@ -53,6 +54,7 @@ class RemoteService:
         mesh: Endpoint,
         addresses: Callable[[], Sequence[Endpoint]],
         keyed: bool,
+        may_install: bool,
     ) -> None:
         self._log = log
         self._description = f"meshd {node_id[:8]}"
@@ -60,6 +62,7 @@ class RemoteService:
         self._mesh = mesh
         self._addresses = addresses
         self._keyed = keyed
+        self._installer = LibraryInstaller(may_install=may_install)
         self._turn = trio.Lock()
         self._chosen = trio.Event()
         self._checking = trio.CancelScope()
@@ -207,12 +210,21 @@ class RemoteService:
             return PortForward(RemoteChoice(is_direct=True))
         try:
             return await self._ask_router(wanted, any_router=any_router)
-        except NoRouter:
+        except (NoRouter, LibraryMissing):
             if not may_be_direct:
                 raise
             return PortForward(RemoteChoice(is_direct=True))
 
     async def _ask_router(self, wanted: RemoteChoice, *, any_router: bool) -> PortForward:
+        """Have the router forward the port. The UPnP library is installed first if it is missing."""
+        try:
+            return await self._keep_mapping(wanted, any_router=any_router)
+        except LibraryMissing:
+            if failure := await self._installer.install(retry_now=any_router):
+                raise LibraryMissing(failure, self._target()) from None
+        return await self._keep_mapping(wanted, any_router=any_router)
+
+    async def _keep_mapping(self, wanted: RemoteChoice, *, any_router: bool) -> PortForward:
         keep = partial(self._mapping.keep, self._local_hosts(), wanted, any_router=any_router)
         with trio.move_on_after(_ROUTER_TIMEOUT_S):
             return await trio.to_thread.run_sync(keep, abandon_on_cancel=True)

@@ -170,9 +170,7 @@ class PortMapping:
         try:
             routers = discover(local_hosts or ["0.0.0.0"])
         except ImportError as error:
-            by_hand = advice.by_hand(self._best_target(local_hosts))
-            remedy = f"install meshd again, which adds async-upnp-client; or {by_hand}"
-            raise NotForwarded(f"the UPnP library cannot be loaded ({error})", remedy) from None
+            raise advice.LibraryMissing(str(error), self._best_target(local_hosts)) from None
         found = []
         failure = None
         for router in routers:
