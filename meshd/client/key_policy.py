@@ -40,10 +40,17 @@ class KeyPolicy:
             self._proven.add(url.netloc)
             return ""
         if url.netloc in self._proven:
-            return "the server there did not prove that it is still your node, so the request was not sent"
+            return (
+                "the server there did not prove that it is still your node, so the request was not sent. "
+                "If the node was downgraded, restart this program. "
+                "Behind a load balancer, upgrade all nodes or use HTTPS"
+            )
         sources = self._sources.get(url.netloc)
         if sources and not sources <= _source_addresses(url.host):
-            return "this device has changed its network, so the request was not sent"
+            return (
+                "this device has changed its network, so the request was not sent. "
+                "If that address is still your node's, restart this program"
+            )
         return ""
 
 

@@ -57,7 +57,7 @@ def test_the_asynchronous_client_follows_the_same_rule(address):
         async with AsyncClient(address.url, key=KEY) as client:
             await client.get("/status")
             address.stranger = ()
-            with pytest.raises(NoEntry, match="did not prove"):
+            with pytest.raises(NoEntry, match=r"did not prove.*downgraded, restart.*load balancer"):
                 await client.get("/status")
 
     anyio.run(travel, backend="trio")

@@ -6,6 +6,10 @@ import { isLoopback } from "./room/room.js";
 import { bytesToHex, concatBytes, hmac, sha256, utf8ToBytes } from "./vendor/noble-hashes.js";
 
 const NONCE_BYTES = 16;
+const unproven = new Set();
+
+// Returns whether the server's most recent successful response to a challenge lacked a valid proof.
+export const lacksProof = (origin) => unproven.has(origin);
 
 export const needsProof = (origin) => origin.startsWith("http:") && !isLoopback(origin.replace(/^http:\/\/|:\d+$/g, ""));
 
@@ -15,8 +19,11 @@ export async function knowsKey(origin, key, signal) {
   const nonce = crypto.getRandomValues(new Uint8Array(NONCE_BYTES));
   const challenge = bytesToHex(nonce) + sign("meshd challenge", nonce);
   const options = { method: "HEAD", cache: "no-store", credentials: "omit", redirect: "error", signal };
-  const proof = (await fetch(`${origin}/healthz?challenge=${challenge}`, options)).headers.get("X-Mesh-Proof");
+  const response = await fetch(`${origin}/healthz?challenge=${challenge}`, options);
+  const proof = response.headers.get("X-Mesh-Proof");
+  unproven.delete(origin);
   if (proof === "unknown-key") return false;
   if (proof === sign("meshd address", utf8ToBytes(challenge))) return true;
+  if (response.ok) unproven.add(origin);
   throw new TypeError(`${origin} did not prove that it is a node of this room`);
 }

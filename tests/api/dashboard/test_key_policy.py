@@ -35,6 +35,7 @@ def test_after_a_network_change_neither_requests_nor_links_give_the_key_away():
         page.js("window.answers = 0; window.fetch = (...given) => online(...given).finally(() => (answers += 1))")
         page.until("answers > 1")
         assert KEY not in repr(own.seen)
+        shows(page, "#notice", "If the node was downgraded, reload it")
 
         assert KEY not in page.js("document.querySelector('#notice a').href")
         page.js("window.confirm = (text) => void (window.asked = text)")

@@ -3,7 +3,7 @@
 import { $, count, el, keyed, patch, prose, say } from "../dom.js";
 import { currentKey, isGuest } from "../key.js";
 import { openModels } from "../manage/models.js";
-import { knowsKey, needsProof } from "../proof.js";
+import { knowsKey, lacksProof, needsProof } from "../proof.js";
 import { headline, isLoopback, isPresent, shownName } from "./room.js";
 import { announce, button } from "../widgets.js";
 
@@ -11,6 +11,10 @@ const MAX_LINKS = 8;
 const PROOF_MS = 5000;
 const UNHEARD_S = 30;
 const ADD = { name: "Add or remove models…" }; // the picker's last entry
+const NO_PROOF =
+  "The server at this address did not prove that it is your node, so your API key was not sent. " +
+  "If you have changed networks, close this page. If the node was downgraded, reload it. " +
+  "Behind a load balancer, upgrade all nodes or use HTTPS.";
 let latestFragment = "";
 
 export function startPicker({ current, choose }) {
@@ -53,6 +57,7 @@ export function showLost(view, fragment) {
   $("notice").hidden = false;
   patch($("notice"), [
     el("b", {}, `${name} does not answer`),
+    lacksProof(location.origin) && el("p", {}, NO_PROOF),
     el("p", {}, advice),
     others.length > 0 && el("div", { class: "row" }, others.slice(0, MAX_LINKS).map(handoverLink)),
   ]);
