@@ -81,14 +81,18 @@ _log = logging.getLogger(__name__)
 
 
 class HealthSampler:
-    """Samples the device's health until cancelled. ``fill`` adds data to each sample, and ``publish`` receives it."""
+    """Samples the device's health, detects overload, and passes each sample to ``publish``."""
 
-    def __init__(self, publish: Callable[[Health], None], fill: Callable[[Health], Health] | None = None) -> None:
+    def __init__(self, publish: Callable[[Health], None]) -> None:
         self._publish = publish
-        self._fill = fill
         self._detector = JamDetector(os.cpu_count() or 1)  # The load average is system-wide, so all cores count.
 
-    async def run(self) -> None:
+    def with_overload(self, health: Health) -> Health:
+        """Return ``health``, marked as jammed if the device is overloaded or yields to other programs."""
+        return replace(health, jammed=self._detector.jammed or health.yielding)
+
+    async def run(self, fill: Callable[[Health], Health] = lambda health: health) -> None:
+        """Take samples until cancelled. ``fill`` adds data to each of them."""
         lag_s = 0.0
         while True:
             try:
@@ -97,15 +101,14 @@ class HealthSampler:
                 # File descriptors may have run out, for example. The previous sample is gossiped until it expires.
                 _log.info("the health of this device cannot be read: %s", error)
             else:
-                self._take(health, lag_s)
+                self._take(fill(health), lag_s)
             due = trio.current_time() + PERIOD_S
             await trio.sleep_until(due)
             lag_s = trio.current_time() - due
 
     def _take(self, health: Health, lag_s: float) -> None:
-        if self._fill is not None:
-            health = self._fill(health)
-        self._publish(replace(health, jammed=self._detector.judge(health, lag_s) or health.yielding))
+        self._detector.judge(health, lag_s)
+        self._publish(self.with_overload(health))
 
 
 def sample() -> Health:

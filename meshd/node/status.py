@@ -134,6 +134,7 @@ class ThisNode:
         self.rng: random.Random = random.SystemRandom()
         self.draining = Draining(config.drain_battery)
         self._yielding = yielding
+        self._sampler = HealthSampler(network.gossip.set_health)
         yielding.changed.subscribe(self._on_yield)
         self.stopped = trio.Event()
         self.leaving = False  # This is true while the node is shutting down or restarting.
@@ -154,7 +155,7 @@ class ThisNode:
     def start(self, nursery: trio.Nursery, app: App) -> None:
         """Log the node's listen addresses, and start monitoring its health, its disks and its attempt to join."""
         self._announcer.listening(alone=self._network.ring is None and not self._config.insecure_lan)
-        nursery.start_soon(HealthSampler(self._network.gossip.set_health, partial(self._on_health, app)).run)
+        nursery.start_soon(self._sampler.run, partial(self._on_health, app))
         nursery.start_soon(self._check_join)
         nursery.start_soon(self._disk_watch.run)
         self._advertise()
@@ -270,7 +271,7 @@ class ThisNode:
             damage=damage,
             home_unreachable=home_unreachable,
             counters=counters,
-            health=self._with_copies(self._roster.health),
+            health=self._sampler.with_overload(self._with_copies(self._roster.health)),
             expires_s=self.residency.left_s(host) if host else math.inf,
             pull=slot.pull if slot else None,
             partner=host.pairing.partner if host else None,
@@ -381,7 +382,7 @@ class ThisNode:
             self.draining.sleeping = self._yielding.sleeping
             self.events.emit("drain", reason=self.draining.reason)
         self._roster.health = self._with_yield(self._roster.health)
-        self._network.gossip.set_health(self._roster.health)
+        self._network.gossip.set_health(self._sampler.with_overload(self._roster.health))
         self._advertise()
 
     def _on_health(self, app: App, sampled: Health) -> Health:
