@@ -48,6 +48,21 @@ _POLL_S: Final = 0.25
 _NEEDS_A_SESSION: Final = (Export.KIND, ExportSnapshot.KIND, messages.ReadBoundary.KIND)
 
 
+def _modified_ns(path: str) -> int | None:
+    try:
+        return Path(path).stat().st_mtime_ns
+    except OSError:
+        return None
+
+
+# These are the modification times of meshd's loaded source files, which define everything in the state file.
+_LOADED_FILES: Final = {
+    module.__file__: _modified_ns(module.__file__)
+    for name, module in sys.modules.copy().items()
+    if name.partition(".")[0] == "meshd" and module.__file__
+}
+
+
 class SleepingStage(StateFormat, Protocol):
     """A stage that can be closed and loaded again. Its keys and values are float16, and all else is float32."""
 
@@ -127,7 +142,10 @@ class Sleeper:
         if (descriptor := os.environ.pop(_STATE_FD_VARIABLE, None)) is None:
             return None
         with os.fdopen(int(descriptor), "rb") as file:
-            sleeper: Sleeper = pickle.load(file)  # noqa: S301  # This process wrote the unnamed file itself.
+            try:
+                sleeper: Sleeper = pickle.load(file)  # noqa: S301  # This process wrote the unnamed file itself.
+            except (pickle.UnpicklingError, AttributeError, ImportError, TypeError) as error:
+                raise SystemExit(f"meshd was replaced while this node ran ({error}); run `meshd restart`") from error
         return sleeper
 
     def sleep(self, link: WorkerLink, vitals: Vitals) -> list[WorkerCall | Withdrawn]:
@@ -216,6 +234,9 @@ class Sleeper:
         This returns only on failure, such as a full disk. The libraries then stay loaded.
         """
         self._may_restart = False
+        # After an upgrade, the new program might understand neither the state file nor the running daemon.
+        if any(_modified_ns(path) != loaded_ns for path, loaded_ns in _LOADED_FILES.items()):
+            return
         self.kept.copies = store.standing
         with contextlib.suppress(OSError), tempfile.TemporaryFile(dir=self.config.folder) as file:
             pickle.dump(self, file, pickle.HIGHEST_PROTOCOL)
