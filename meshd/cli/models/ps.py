@@ -11,7 +11,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from meshd.cli.models.table import ModelsTable, quantisation_label
-from meshd.cli.shared.common import Json, NodeUrl, StateDir, Watch, show, state_dir
+from meshd.cli.shared.common import Json, NodeUrl, StateDir, Watch, show, state_dir, warn
 from meshd.cli.shared.reach import foreign_urls, no_node_hint, reach
 from meshd.cli.shared.reports import hive_of, listed_in, peers_of, status_of
 from meshd.client import Client, RequestFailed
@@ -104,7 +104,7 @@ def _quantisations(client: Client) -> dict[str, str]:
         tags = client.get("/api/tags")["models"]
     except RequestFailed as error:
         if error.http_status != NotFound.status:
-            raise
+            warn(f"the node did not report its models' quantisations: {error.message}")
         return {}
     return {tag["digest"]: tag["details"]["quantization_level"] for tag in tags if tag["details"]["format"] == "gguf"}
 

@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Annotated
 
@@ -74,13 +75,19 @@ def record(
     elif draft is not None:  # The temporary file is on the store's disk, so that it can be renamed into place.
         command += ["--draft", str(draft)]
     environment = {**os.environ, JSON_LINES: "1"}
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment, text=True) as child:  # noqa: S603 - meshd builds this command itself.
+    with (
+        ThreadPoolExecutor(1) as reader,
+        subprocess.Popen(  # noqa: S603 - meshd builds this command itself.
+            command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment, text=True, errors="replace"
+        ) as child,
+    ):
         if child.stdout is None or child.stderr is None:
             raise LocalError("the process that records the reference outputs (qspec) did not start")
+        errors = reader.submit(child.stderr.read)  # The child would block if this pipe filled up.
         for line in map(JobLine.read, child.stdout):
             if line.stage:
                 progress("qspec", line.percent * size // 100, size)
-        said = child.stderr.read().strip().splitlines()
+        said = errors.result().strip().splitlines()
     # There is nothing to resume after a success, or after a rejection that a retry would repeat.
     if draft is not None and child.returncode in (0, REFUSED):
         with contextlib.suppress(OSError):
