@@ -65,9 +65,13 @@ class Cut:
         await self.stream.send(message)
 
 
-def answer(path, body, first, second, cuts, *, older=None):
-    """What the client gets if the entries, as they are asked, break off after ``cuts`` parts. ``older`` knows no journal."""
+def answer(path, body, first, second, cuts, *, older=None, loads=None):
+    """What the client gets if the entries, as they are asked, break off after ``cuts`` parts. ``older`` knows no journal.
+
+    ``loads`` is the rig of the forwarding node, which gets its tokenizer only once an entry has failed.
+    """
     cuts, client = list(cuts), Client()
+    own = replace(loads or Rig(), text=None)
 
     async def serve(node, links, rig):
         app = App(replace(rig.node(), rng=random.Random(node)))
@@ -79,11 +83,13 @@ def answer(path, body, first, second, cuts, *, older=None):
                 try:
                     await take_over(app, peer, asked, Cut(stream, cuts.pop(0)) if cuts else stream)
                 except MeshdError:
+                    own.text = loads.text if loads else None
                     stream.fail(NotReady("cut off"))
 
     async def main():
         net, failure = FakeNet(), None
-        app = App(Rig(text=None, pass_on=RequestForwarder(net.join(N1), lambda: ROOM)).node())
+        own.pass_on = RequestForwarder(net.join(N1), lambda: ROOM)
+        app = App(own.node())
         request = Request("POST", path, body=json.dumps({**body, "stream": True}).encode())
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve, N2, net.join(N2), first)
@@ -176,3 +182,9 @@ def test_the_next_entrys_own_failure_reaches_the_client():
     second = saying("a quiet night", error=StageUnavailable([LayerRange(15, 30)]))
     got, _ = answer("/v1/completions", {"prompt": "hi"}, saying("a quiet night"), second, [3])
     assert b"stage_unavailable" in got.splitlines()[-2]
+
+
+def test_a_node_that_has_loaded_the_model_since_it_forwarded_finishes_the_stream():
+    entries = saying("a quiet night"), saying("a quiet night")
+    got, failure = answer("/v1/completions", {"prompt": "hi"}, *entries, [3, 0], loads=saying("A QUIET NIGHT"))
+    assert (b"".join(re.findall(rb'"text":"(.*?)"', got)), failure) == (b"a qUIET NIGHT", None)

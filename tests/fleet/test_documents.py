@@ -21,7 +21,7 @@ from meshd.status.documents import HiveDocument, PeersDocument, StatusDocument, 
 from meshd.status.model import ModelState
 from meshd.status.reader import read
 from tests.api.rig import Rig, served
-from tests.fleet.documents import device_facts, node_reading, seen_status, surveyed
+from tests.fleet.documents import device_facts, node_reading, seen_peer, seen_status, surveyed
 from tests.status.golden_files import GOLDEN
 
 
@@ -139,3 +139,9 @@ def test_elect_tells_a_program_that_a_device_is_too_small(capsys):
     said = capsys.readouterr()
     assert json.loads(said.out) == {"layers": None, "why": "small", "capacity_mb": 0}
     assert "too small for one layer" in said.err
+
+
+def test_a_peer_with_a_name_in_its_certificate_is_known_by_its_address():
+    direct = "https://192.168.1.2:8090"
+    assert seen_peer(http="https://desk.example.org:8090", http_direct=direct).http == direct
+    assert seen_peer(http=direct).http == direct

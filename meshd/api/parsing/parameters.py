@@ -21,7 +21,8 @@ from meshd.errors import CallerError, UnsupportedParameter
 from meshd.inference.text.text import EFFORTS, TemplateFacts
 from meshd.inference.text.tool_formats import HARMONY
 
-# Token counts in requests are capped at this value. It exceeds any context length, so it also stands for "no limit".
+# Token counts in requests, such as ``max_tokens``, are capped at this value, which also stands for "no limit". It does not
+# limit prompts. It cannot be raised, because older nodes reject a preset with a larger count.
 MAX_TOKENS: Final = 1_000_000
 # This is the largest token count that a request may contain. Some clients send their largest integer to mean "no
 # limit".
