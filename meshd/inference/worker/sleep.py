@@ -33,7 +33,8 @@ from meshd.models.formats.manifest import read_manifest
 from meshd.models.sizes.kv_budget import tokens_held
 from meshd.vocabulary import F16, MB, Q8, LayerRange, SessionId
 
-# This is the byte stride between float16 values in each KV type. In q8, those values are the block scales.
+# The check for NaN reads one float16 value every this many bytes, depending on the KV type. In q8, only the scale of
+# each 34-byte block is a float.
 _HALF_STRIDES: Final = {F16: 2, Q8: 34}
 # A worker that runs from disk unloads its stage after being idle for this long.
 SLEEP_AFTER_S: Final = 3.0
@@ -134,7 +135,8 @@ class Sleeper:
         self._spec = read_manifest(Path(config.folder)).spec
         sizes = stage.sizes(config.layers) if loaded.layout else []
         self._format = _Format(config.layers, stage.log_bytes, sizes, stage.windows(config.layers), config.kv_type)
-        self._may_restart = sys.platform != "win32"  # Windows has no exec that keeps the process.
+        # The worker cannot re-execute itself on Windows, where exec starts a new process.
+        self._may_restart = sys.platform != "win32"
 
     @staticmethod
     def handed_over() -> Sleeper | None:
@@ -165,12 +167,16 @@ class Sleeper:
                 self._settle(ledger)
                 if isinstance(arrival, WorkerCall) and not self._answer(arrival, link, store):
                     self.kept.copies = store.standing
-                    # The store's accounts would keep this data alive until the next garbage collection.
+                    # Drop the old store's references now. It is part of a reference cycle, which would keep the KV data
+                    # alive until the next garbage collection.
                     store.copies.clear()
-                    system.trim_heap()  # Growing KV buffers have fragmented the heap, by about a quarter of their size.
+                    # Return free heap memory to the OS. Growing the KV buffers has left gaps of about a quarter of
+                    # their size.
+                    system.trim_heap()
                     return arrivals[number:]
             self._settle(ledger)
-            # The node's in-memory engine now expects that memory to be free.
+            # If replicated KV was evicted, return its memory to the OS, because the node's in-memory engine may now
+            # allocate it.
             if ledger.total(*COPIES) < vitals.kv_held:
                 system.trim_heap()
 
@@ -181,7 +187,9 @@ class Sleeper:
         ledger.settle()
 
     def hand_back(self) -> RetainedKv:
-        """Transfer the retained limits and the ownership of the replicated KV to the waking loop."""
+        """Return the retained memory limits and replicated KV for the reloaded stage, and drop this object's reference
+        to that KV.
+        """
         kept = self.kept
         self.kept = RetainedKv(kept.kv_bytes, kept.space_bytes, kept.occupied_bytes, {})
         return kept
