@@ -63,12 +63,13 @@ OFFER_VARIABLE: Final = "MESHD_INVITE_OFFER"
 RESTART_VARIABLE: Final = "MESHD_INSTALL_RESTARTS"
 OFFER_PATH: Final = "/llama"  # An inviting node serves its llama.cpp build at this URL path.
 
-_BYTECODE_FILE: Final = "meshd-bytecode.pth"  # `make_environment` writes this file into every environment.
-# This is the size limit, in bytes, for a file that the installer downloads itself.
+# This file enables bytecode caching, and is written into every virtual environment that meshd creates.
+_BYTECODE_FILE: Final = "meshd-bytecode.pth"
+# The installer reads at most this many bytes of a file that it downloads itself.
 _MAX_DOWNLOAD: Final = 1 << 25
 _WINDOWS: Final = os.name == "nt"
 _BLOCKED_BY_POLICY: Final = 4551  # Windows returns this error code when a policy blocks a program.
-# This is the name of the folder in which meshd is installed.
+# meshd is installed under this name in the user's data folder.
 _INSTALLATION: Final = "meshd-env"
 _LN: Final = shutil.which("ln") or "/bin/ln"
 _INDEX_HINT: Final = "check the network, or name a mirror of PyPI in PIP_INDEX_URL"
@@ -417,7 +418,8 @@ _PYTHON_BY_UV: Final = (
     f"sh -c 'curl -fsSL {UV_SCRIPT} || wget -O- {UV_SCRIPT}' | sh && ~/.local/bin/uv python install {FETCHED_PYTHON}"
 )
 _OS_RELEASE: Final = "/etc/os-release"
-# These Debian and Ubuntu releases have a python3 that is too old. The value is their package of a newer Python, if any.
+# The default python3 of these Debian and Ubuntu releases is too old. Each maps to the apt package of a newer Python, or
+# to None if it has none.
 _APT_PYTHONS: Final = {"jammy": "python3.11", "bullseye": None, "focal": None}
 # These apt packages are needed to compile Python. The command below downloads the unmodified python.org source from
 # Debian's server, so it needs access to no other host.
@@ -740,9 +742,10 @@ def share_packages(source: Path, place: Path) -> None:
 
 
 def keep_bytecode(folder: Path) -> None:
-    """Let an environment store the modules it compiles, despite PYTHONDONTWRITEBYTECODE, which many containers set.
+    """Make a virtual environment cache bytecode even if PYTHONDONTWRITEBYTECODE is set, as in many containers.
 
-    `pip_install` compiles nothing, so every command would otherwise compile all that it imports again.
+    Packages are installed without precompiling them, so every command would otherwise recompile all modules that it
+    imports.
     """
     for site in sites(folder):
         (site / _BYTECODE_FILE).write_text("import sys; sys.dont_write_bytecode = False\n", encoding="ascii")
@@ -933,7 +936,7 @@ def pin_of(certificate: bytes) -> str:
 
 
 def invite_host(pin: str) -> str:
-    """Return the TLS server name (SNI) that selects the invite with this pin."""
+    """Return the TLS server name (SNI) that makes the inviting node present the certificate with the hash ``pin``."""
     return f"{pin[:16]}.invite"
 
 
@@ -992,8 +995,8 @@ def _join_and_equip(program: Path, engine: str | None, join: Sequence[str], offe
     that its room needs. Return the exit status, and whether installing the engine failed.
     """
     try:
-        # Join first, because the invite may expire while an engine downloads. Until then, stop the node from installing
-        # an engine itself.
+        # The device joins the cluster first, because the invite may expire while an engine downloads. Automatic engine
+        # installation is disabled meanwhile, so that the new node does not install one by itself.
         hold_engines(environment(), held=engine is not None)
         status = subprocess.call([program, "join", *join]) if join else 0
         if status or engine in (None, "none"):
@@ -1062,7 +1065,7 @@ def main(argv: Sequence[str]) -> int:
         choices=(*ENGINE_CHOICES, "none"),
         help="default: auto, which is llama.cpp where it can be had ready, else torch",
     )
-    # This is the hash of the manifest that describes the inviting node's llama.cpp build.
+    # The value is the hash of the manifest that describes the inviting node's llama.cpp build.
     parser.add_argument("--llama", metavar="SHA256", help=argparse.SUPPRESS)
     parser.add_argument("--pin", help=argparse.SUPPRESS)
     parser.add_argument("--join", metavar="LINK", help="join a room with the link of `meshd invite`")

@@ -42,7 +42,7 @@ _WATCHER_FOLDER: Final = "trial"
 
 @dataclass(frozen=True, slots=True)
 class BuildTrial:
-    """A trial run of a new build: the folder of its overlay, and the seconds within which it must be confirmed.
+    """A new meshd build to test: its virtual environment, and the seconds within which it must be confirmed.
 
     ``refusal`` returns why the device's owner no longer allows this build, or "".
     """
@@ -57,12 +57,12 @@ class TrialStopped(Exception):
 
 
 def watcher_of(state: Path) -> str | None:
-    """Return the pid of the process that monitors a build trial and would restart the node, or None."""
+    """Return the pid of the old daemon while it monitors a new build and may still roll it back, or else None."""
     return holder_of(state / _WATCHER_FOLDER)
 
 
 def stop_watcher(state: Path) -> None:
-    """Abort a running build trial without restarting the node."""
+    """Abort the test of a new meshd build, if one is running, without restarting the node."""
     if (pid := watcher_of(state)) is not None and pid.isdigit():
         system.ask_to_stop(int(pid))
 
