@@ -76,7 +76,7 @@ class HttpsNegotiator:
             if proof == key_proof.UNKNOWN_KEY:
                 return _key_refusal()
             raise httpx.ConnectError(refusal, request=request)
-        response = yield request, _public()
+        response = yield request, _trusting_none()
         # A loopback address may lead into a container that requires HTTPS.
         if response.status_code == Forbidden.status and HTTPS_HEADER in response.headers:
             self._speaks_https[url.netloc] = True
@@ -86,12 +86,12 @@ class HttpsNegotiator:
     def _probe(self, request: httpx.Request) -> _Steps[tuple[httpx.Headers, bool]]:
         """Return the headers of a health check, and whether they prove that the server knows this client's key."""
         if not self._key:
-            return (yield _bare(request, key_proof.ADDRESS_PATH), _public()).headers, False
+            return (yield _bare(request, key_proof.ADDRESS_PATH), _trusting_none()).headers, False
         digest = key_proof.digest_of(self._key)
         asked = key_proof.challenge(digest, secrets.token_bytes(key_proof.NONCE_BYTES))
         probe = _bare(request, f"{key_proof.ADDRESS_PATH}?challenge={asked}")
         probe.headers["Host"] = request.headers["Host"]  # A reverse proxy routes by the Host header.
-        headers = (yield probe, _public()).headers
+        headers = (yield probe, _trusting_none()).headers
         given = headers.get(key_proof.PROOF_HEADER, "").encode()
         return headers, hmac.compare_digest(given, key_proof.address_proof(digest, asked).encode())
 
@@ -177,6 +177,12 @@ def _key_of_this_device() -> str | None:
 def _public() -> ssl.SSLContext:
     """Return httpx's default TLS context. It is cached, because loading the CA certificates costs more than a short request."""
     return httpx.create_ssl_context(trust_env=False)
+
+
+@functools.cache
+def _trusting_none() -> ssl.SSLContext:
+    """Return a TLS context without CA certificates. httpx requires a context even for plain HTTP, which never uses it."""
+    return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
 @functools.cache

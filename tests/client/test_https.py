@@ -135,6 +135,12 @@ def test_another_machine_is_asked_first_and_without_the_key_whether_it_speaks_ht
     assert second == (first[1:] if requires_https else first)
 
 
+@pytest.mark.parametrize(("host", "key"), [("127.0.0.1", None), ("desk", None), ("desk", "key")])
+def test_plain_http_loads_no_ca_certificates(host, key):
+    _, context = next(HttpsNegotiator(key).steps(httpx.Request("GET", f"http://{host}/status")))
+    assert context.get_ca_certs() == []
+
+
 def test_loopback_costs_no_question_and_may_lead_into_a_container():
     plain = ("POST", "http://127.0.0.1:1/chain", True)
     assert sent(HttpsNegotiator("key"), plain[1], requires_https=False) == [plain]
