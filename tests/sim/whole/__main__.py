@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import gc
 import hashlib
 import json
 import os
@@ -34,6 +35,7 @@ def main() -> int:
     if os.environ.get("PYTHONHASHSEED") != "0":  # sets of text must have one order
         os.environ["PYTHONHASHSEED"] = "0"
         os.execv(sys.executable, [sys.executable, "-m", "tests.sim.whole", *sys.argv[1:]])
+    gc.freeze()  # Each seed begins with a garbage collection, which can then skip the imported modules.
     failed = 0
     for seed in range(options.seed, options.seed + options.count):
         mode = options.mode if options.mode != "all" else MODES[seed % len(MODES)]
