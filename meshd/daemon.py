@@ -98,7 +98,7 @@ if TYPE_CHECKING:
 
 STORE_SWEEP_TIMEOUT_S: Final = 5.0
 # Freed heap memory is returned to the OS at this interval.
-TRIM_S: Final = 2.0
+HEAP_TRIM_INTERVAL_S: Final = 2.0
 # A shutdown waits this long for accepted connections to send a request. Downloads get no more time than this.
 CONNECTION_GRACE_S: Final = 5.0
 
@@ -211,7 +211,7 @@ async def _run(folder: StateFolder, argv: Sequence[str], run: NextRun, copy: Log
 async def _trim_heap() -> None:
     """Periodically return freed memory to the OS. Prefill and KV replication leave megabytes of freed buffers."""
     while True:
-        await trio.sleep(TRIM_S)
+        await trio.sleep(HEAP_TRIM_INTERVAL_S)
         system.trim_heap()
 
 
@@ -404,7 +404,7 @@ class Daemon:
             "log": logs.serve,
             # The node serves file transfers itself, because a transfer may outlive the model's own services
             # (`ModelHost`).
-            "models": ShareServer(self.store, self.hosts.rehearsals).serve,
+            "models": ShareServer(self.store, self.hosts.synthetic_models).serve,
             "upgrade": self.upgrades.serve,
         }
 
@@ -563,16 +563,16 @@ class Daemon:
             else:
                 self.log.emit("leaving")
             await self.node.leave()
-            patience_s = trial.HAND_OVER_S / 2 if self.anew else DRAIN_S
+            timeout_s = trial.HAND_OVER_S / 2 if self.anew else DRAIN_S
             if self.anew and any(host.entry for host in self.hosts):
                 hold(self.config, self._sockets)
             if self.anew and any(peer.routable for peer in self.node.directory().peers):
-                with trio.move_on_after(patience_s):  # New requests are forwarded to peers during this wait.
+                with trio.move_on_after(timeout_s):  # New requests are forwarded to peers during this wait.
                     while any(host.chain.in_flight for host in self.hosts):
                         await trio.sleep(0.05)
             # Stop accepting connections: a new client finds another entry node faster than this node could forward it.
-            self.server.shutdown(patience_s)
-            with trio.move_on_after(patience_s):
+            self.server.shutdown(timeout_s)
+            with trio.move_on_after(timeout_s):
                 with trio.move_on_after(CONNECTION_GRACE_S):
                     await trio.sleep(0.05)
                     while self.server.connections:

@@ -19,7 +19,7 @@ from meshd.signals import Signal
 from meshd.status.translator import BARRED
 from meshd.vocabulary import (
     F16,
-    FIRST_SPARE,
+    FIRST_SPARE_GENERATION,
     Advert,
     Endpoint,
     Health,
@@ -83,7 +83,7 @@ class Member:
         return self.awaited or self.state not in (NodeStatus.DEAD, NodeStatus.LEFT)
 
     @property
-    def is_unheard(self) -> bool:
+    def is_unresponsive(self) -> bool:
         """Whether the member has stopped responding, but is not yet considered to have left the cluster."""
         return self.awaited or self.state is NodeStatus.SUSPECT
 
@@ -138,7 +138,7 @@ class Member:
             return replace(self, advert=advert)
         return replace(self, advert=advert, admitted=None, admission="", claim_ratio=None, trusted=False)
 
-    def in_form(self, digest: str, *, divided: bool, kv_type: str = F16) -> Member:
+    def with_compatible_layers(self, digest: str, *, divided: bool, kv_type: str = F16) -> Member:
         """Return the member, with its layers hidden if it runs the model ``digest`` with incompatible settings.
 
         Nodes can use each other's layers only if they agree on the KV cache type and on whether the model is shardable
@@ -185,7 +185,7 @@ class Member:
     @property
     def from_disk(self) -> bool:
         """Whether this member object stands for a spare, whose layers run from the disk."""
-        return self.advert.offer.generation >= FIRST_SPARE
+        return self.advert.offer.generation >= FIRST_SPARE_GENERATION
 
     @property
     def last_resort(self) -> bool:
@@ -383,7 +383,8 @@ class Roster:
         if room._me is not None:
             self.set_self(room._me.advert.focused(digest))
         self.set_peers(
-            member.focused(digest).in_form(digest, divided=divided, kv_type=kv_type) for member in room._peers
+            member.focused(digest).with_compatible_layers(digest, divided=divided, kv_type=kv_type)
+            for member in room._peers
         )
         self.publish()
 

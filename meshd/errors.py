@@ -63,8 +63,8 @@ class ContextLengthExceeded(CallerError):
         error code.
         """
         known_words = "The prompt is too long: it exceeds the available context size"
-        fault, cure, _ = self.message.partition(f". {self.cure}")
-        return super().json() | {"message": f"{fault}. {known_words}{cure}"}
+        fault, remedy, _ = self.message.partition(f". {self.cure}")
+        return super().json() | {"message": f"{fault}. {known_words}{remedy}"}
 
 
 class GrammarFailed(CallerError):

@@ -31,7 +31,7 @@ MAX_MODELS: Final = 6
 MAX_LAMPORT_TIME: Final = 1 << 48
 MAX_SPARES: Final = 4  # A node keeps at most this many layer ranges of a model on disk for failover (spares).
 MAX_STORED: Final = 6  # A node advertises at most this many on-disk layer ranges per model (`Offer.stored`).
-FIRST_SPARE: Final = 1 << 24
+FIRST_SPARE_GENERATION: Final = 1 << 24
 """Engine instance numbers (`Offer.generation`) from this value up are reserved for layers that run from disk.
 
 Older releases forward the number unchanged, so it identifies such a pipeline stage even in a route that they have
@@ -342,7 +342,7 @@ class Spare(Struct, frozen=True, array_like=True):
 
     @property
     def proven(self) -> bool:
-        return self.generation >= FIRST_SPARE
+        return self.generation >= FIRST_SPARE_GENERATION
 
 
 class SpareDisk(Struct, frozen=True, array_like=True):
@@ -378,8 +378,8 @@ CAPABILITY_VERSION: Final = 5
 * Level 0 supports only basic inference steps.
 * Level 1 adds constrained sampling and prompt scoring (`Offer.guides`).
 * Level 2 adds exact prefill and caching of earlier responses (`Offer.follows_turns`).
-* Level 3 adds images (`Offer.takes_pictures`) and steps of only draft tokens (`Offer.pipelines`).
-* Level 4 adds sliding penalty windows (`Offer.slides_penalties`) and control tokens in grammars (`Offer.reads_markup`).
+* Level 3 adds images (`Offer.accepts_images`) and steps of only draft tokens (`Offer.pipelines`).
+* Level 4 adds sliding penalty windows (`Offer.supports_penalty_window`) and control tokens in grammars (`Offer.reads_markup`).
 * Level 5 adds prefill announcements (`Offer.shares_prefills`), merging of stages (`Offer.merges_hops`) and KV cache
   types (`Offer.has_kv_types`).
 """
@@ -460,12 +460,12 @@ class Offer:
         return self.capability_version >= 2
 
     @property
-    def takes_pictures(self) -> bool:
+    def accepts_images(self) -> bool:
         """Whether the node's layers accept image embeddings."""
         return self.capability_version >= 3
 
     @property
-    def slides_penalties(self) -> bool:
+    def supports_penalty_window(self) -> bool:
         """Whether the node supports sampling penalties over a sliding window of tokens (`Sampling.penalty_window`).
 
         Such a node forwards the setting, and advances the window for each token within a step.
@@ -706,7 +706,7 @@ class Hop:
     @property
     def from_disk(self) -> bool:
         """Whether this stage runs its layers from the node's disk (a spare) rather than from memory."""
-        return self.generation >= FIRST_SPARE
+        return self.generation >= FIRST_SPARE_GENERATION
 
 
 Route = tuple[Hop, ...]

@@ -39,7 +39,7 @@ from benchmarks.rigs.gguf_file import FOLDER
 from benchmarks.rigs.random_experts import random_experts
 from benchmarks.rigs.random_gguf import random_gguf
 from meshd.cli.local_room import free_ports
-from meshd.models.files import forget_cached
+from meshd.models.files import drop_page_cache
 from meshd.models.formats.digest import damaged_tensors
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.system.python import module_command
@@ -135,7 +135,7 @@ def _device() -> Iterator[_Device]:
 def _uncache(*files: Path) -> None:
     os.sync()
     for file in files:
-        forget_cached(file)
+        drop_page_cache(file)
 
 
 # --- from a file ------------------------------------------------------------------------------------------------------

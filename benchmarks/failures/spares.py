@@ -184,7 +184,7 @@ def cost(on, model):
         }
 
 
-def takeover(got, right):
+def failover(got, right):
     assert got.tokens == right.tokens[: len(got.tokens)], "the fault changed the answer"
     assert got.last["recoveries"][0]["from_disk"], got.last["recoveries"]
     return {
@@ -217,7 +217,7 @@ def freeze(capped, victim, entry, right, short):
     capped.room.thaw(victim)
     token_ms = statistics.mean(got.gaps_ms[steady_at - 1 : lifted_at - 1])
     missed_mb = (read_mb[lifted_at] - read_mb[steady_at]) / STEADY
-    return takeover(got, right) | {
+    return failover(got, right) | {
         "token_ms": token_ms,
         "missed_mb": missed_mb,
         "of_disk": missed_mb / DISK_MB_PER_S / (token_ms / 1000),
@@ -237,7 +237,7 @@ def guessed(capped, victim, entry):
     right = capped.answer(entry, endless(CONTEXT), 3 * STRUCK_AT, temperature=0)
     got = capped.answer(entry, endless(CONTEXT), 3 * STRUCK_AT, on_token, temperature=0)
     capped.room.thaw(victim)
-    return takeover(got, right) | {"stall_ms": max(got.gaps_ms), "accepted": got.last["drafts"]["accepted"]}
+    return failover(got, right) | {"stall_ms": max(got.gaps_ms), "accepted": got.last["drafts"]["accepted"]}
 
 
 def kill(capped, victim, entry, right, _short):
@@ -256,8 +256,8 @@ def kill(capped, victim, entry, right, _short):
         entry, endless(CONTEXT), len(right.tokens), on_token, key=None if CACHED else capped.fresh_keys.pop()
     )
     if any(hop["from_disk"] for hop in got.last["route"]):
-        return takeover(got, right) | {"ended_on_the_disk": True}
-    return takeover(got, right) | {
+        return failover(got, right) | {"ended_on_the_disk": True}
+    return failover(got, right) | {
         "back_s": last(entry, "recovered") - last(entry, "admit"),
         "back_stall_ms": max(got.gaps_ms[STRUCK_AT + 3 :]),
         "speed_after": statistics.median(right.gaps_ms) / statistics.median(got.gaps_ms[-STEADY:]),

@@ -20,7 +20,7 @@ from typing import Protocol
 from meshd.api import tensors, tokens
 from meshd.api.assets import asset, assets
 from meshd.api.attachments.pdf_service import PdfService
-from meshd.api.attachments.pictures import PICTURE_BODY_BYTES
+from meshd.api.attachments.pictures import IMAGE_BODY_BYTES
 from meshd.api.dialects import anthropic, ollama, responses, service
 from meshd.api.dialects.ollama_create import BLOBS_PATH, PULL_FIRST
 from meshd.api.dialects.ollama_fields import OLLAMA_PREFIX, normalized, unread_headers
@@ -235,9 +235,9 @@ class App:
         def recheck() -> None:
             self.guards.access.confirm(caller, head, route.needs)
 
-        with_pictures = path in _CHAT_PATHS and self._room_accepts_images()
+        with_images = path in _CHAT_PATHS and self._room_accepts_images()
         return RequestPlan(
-            PICTURE_BODY_BYTES if with_pictures else route.body_bytes,
+            IMAGE_BODY_BYTES if with_images else route.body_bytes,
             answer,
             health=route.health or route.needs is Right.ADMIN,
             live=route.live,

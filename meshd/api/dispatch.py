@@ -49,7 +49,7 @@ MAX_REQUESTS = 256
 KEEP_ALIVE_IGNORED = ("X-Mesh-Ignored", "keep_alive")
 # When a request is forwarded, this header carries the model name as the client typed it. The body then has the full
 # name, because older nodes may not recognise short names.
-TYPED_MODEL = "x-mesh-typed-model"
+TYPED_MODEL_HEADER = "x-mesh-typed-model"
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,7 +206,9 @@ class Dispatcher:
             if local and (own := owner(local, request.tenant)):
                 if _should_forward_to_remote_site(operation, request, local, own):
                     try:
-                        return await self._pass_on(self._in_full(request, call.fields, meant), writer, meant, left_s)
+                        return await self._pass_on(
+                            self._with_full_model_name(request, call.fields, meant), writer, meant, left_s
+                        )
                     except (NoOtherEntry, StageUnavailable):
                         # Fall back to coordinating the request on this node, which can work out which pipeline stages
                         # to wait for.
@@ -218,7 +220,9 @@ class Dispatcher:
                 except Reloading:
                     continue
             try:
-                return await self._pass_on(self._in_full(request, call.fields, meant), writer, meant, left_s)
+                return await self._pass_on(
+                    self._with_full_model_name(request, call.fields, meant), writer, meant, left_s
+                )
             except (NoOtherEntry, StageUnavailable):
                 if request.passed_on or not await start.wait_for_change(meant, local, left_s):
                     raise
@@ -273,18 +277,18 @@ class Dispatcher:
         """Return the model labelled with the name that the client used, and with that name's default settings (preset)."""
         typed = call.model
         if call.request.passed_on:
-            typed = call.request.headers.get(TYPED_MODEL, call.model)
+            typed = call.request.headers.get(TYPED_MODEL_HEADER, call.model)
         preset = await self._lookup.preset(typed or local.name, own.spec.digest)
         spec = replace(own.spec, name=label(own.spec.name, typed))
         return replace(own, spec=spec, pdfs=self._pdfs, preset=preset)
 
-    def _in_full(self, request: Request, fields: Fields, meant: str) -> Request:
+    def _with_full_model_name(self, request: Request, fields: Fields, meant: str) -> Request:
         """Expand a short model name in the request to the full name, because older nodes may not recognise short names."""
         typed = fields.text("model")
         name = next((hive.model for hive in self._lookup.hives() if meant in (hive.model, hive.digest)), typed)
         if name == typed or not is_short_name(typed):
             return request
-        headers = {**request.headers, TYPED_MODEL: typed}
+        headers = {**request.headers, TYPED_MODEL_HEADER: typed}
         return replace(request, body=fields.replaced({"model": name}).encoded(), headers=headers)
 
     async def _pass_on(self, request: Request, writer: Writer, model: str, deadline_s: float | None) -> Response | None:

@@ -226,12 +226,12 @@ _TOKENIZE_BATCH_TEXTS: Final = 128
 _TOKENIZE_BATCH_CHARS: Final = 128 << 10
 _MAX_RANK_FIELDS: Final = 16
 # The check for ids from another tokenizer examines this many inputs, and this many ids of each input.
-_TRIED_INPUTS, _TRIED_IDS = 16, 64
+_MAX_TESTED_INPUTS, _MAX_TESTED_IDS = 16, 64
 # These thresholds detect token ids that come from another model's tokenizer. The ids are decoded and encoded again. A
-# request is rejected if at least `_FEWEST_IDS` ids were tested, and the number that did not survive reaches both
-# `_FEWEST_LOST` and the fraction `_LOST_SHARE`. Of OpenAI's ids, 40% do not survive with BERT's vocabulary, and 4% with
+# request is rejected if at least `_MIN_TESTED_IDS` ids were tested, and the number that did not survive reaches both
+# `_MIN_LOST_IDS` and the fraction `_MIN_LOST_FRACTION`. Of OpenAI's ids, 40% do not survive with BERT's vocabulary, and 4% with
 # XLM-R's.
-_FEWEST_IDS, _FEWEST_LOST, _LOST_SHARE = 6, 3, 0.02
+_MIN_TESTED_IDS, _MIN_LOST_IDS, _MIN_LOST_FRACTION = 6, 3, 0.02
 
 
 def _embedder(own: EntryModel) -> EmbedderSpec:
@@ -312,7 +312,7 @@ async def _refuse_foreign_ids(items: Sequence[Any], own: EntryModel) -> None:
     """
     before, after = _embedder(own).before, _embedder(own).after
     tried = lost = 0
-    for at, item in enumerate(items[:_TRIED_INPUTS]):
+    for at, item in enumerate(items[:_MAX_TESTED_INPUTS]):
         if not isinstance(item, list):
             return
         ids = _checked_ids(item, f"input[{at}]", own)
@@ -325,15 +325,15 @@ async def _refuse_foreign_ids(items: Sequence[Any], own: EntryModel) -> None:
             # and encoded again.
             continue
         tried, lost = tried + len(spelled), lost + changed
-    if tried >= _FEWEST_IDS and lost >= max(_FEWEST_LOST, _LOST_SHARE * tried):
+    if tried >= _MIN_TESTED_IDS and lost >= max(_MIN_LOST_IDS, _MIN_LOST_FRACTION * tried):
         raise CallerError(
             f"input has ids that {own.spec.name} never produces from text. {_OTHER_TOKENIZER}", param="input"
         )
 
 
 async def _decodable_prefix(ids: Sequence[int], own: EntryModel) -> list[int]:
-    """Return the first token ids, at most `_TRIED_IDS`, stopping before any that decodes to no text."""
-    pieces = [(token, await own.text.piece(token)) for token in ids[:_TRIED_IDS]]
+    """Return the first token ids, at most `_MAX_TESTED_IDS`, stopping before any that decodes to no text."""
+    pieces = [(token, await own.text.piece(token)) for token in ids[:_MAX_TESTED_IDS]]
     return [token for token, _ in takewhile(itemgetter(1), pieces)]
 
 

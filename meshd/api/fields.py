@@ -42,7 +42,7 @@ ESCAPED_PUNCTUATION: Final = re.compile(rb"\\u00(?:[57][bB]|2[2cC])")
 MAX_FIELDS: Final = 1 << 14  # One JSON object may have at most this many fields.
 # A body may contain at most this many floats. They have their own limit, because serialising a float costs as much as
 # serialising twenty token ids.
-MAX_FRACTIONS: Final = 1 << 14
+MAX_FLOATS: Final = 1 << 14
 # An integer may have at most this many digits, because parsing takes quadratic time. The limit is still above the range
 # of a float.
 _MAX_DIGITS: Final = 400
@@ -92,8 +92,8 @@ def well_formed(value: _T) -> _T:
 
 
 def _fraction(counter: Iterator[int], text: str) -> float:
-    if next(counter) > MAX_FRACTIONS:
-        raise CallerError(f"the body holds too many values: at most {MAX_FRACTIONS} numbers may be fractions")
+    if next(counter) > MAX_FLOATS:
+        raise CallerError(f"the body holds too many values: at most {MAX_FLOATS} numbers may be fractions")
     return float(text)
 
 

@@ -24,7 +24,7 @@ from msgspec import Meta
 
 from meshd.api.app import App
 from meshd.api.dialects.reply import Completion, Json, json_untrusted
-from meshd.api.dispatch import TYPED_MODEL
+from meshd.api.dispatch import TYPED_MODEL_HEADER
 from meshd.api.forward_progress import PrefillUpdate, ProgressReceiver, ProgressSender
 from meshd.api.generation.chain_api import MAX_DEADLINE_MS
 from meshd.api.generation.instructions import AGENT_HEADER
@@ -54,7 +54,7 @@ from meshd.errors import (
 from meshd.hosting.prompts.board import PromptBoard
 from meshd.links.codec import Count, Payload
 from meshd.links.interface import Link, Links, Message, Stream
-from meshd.planning.away import can_answer_alone
+from meshd.planning.away import can_serve_alone
 from meshd.reconnect import RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.vocabulary import F16, NodeId
 
@@ -64,7 +64,7 @@ DEADLINE_GRACE_S: Final = 0.25
 # That is enough for the largest journal on a slow connection.
 JOURNAL_TIMEOUT_S: Final = 30.0
 # Only these headers are forwarded, because the entry node needs no others.
-_FORWARDED_HEADERS: Final = ("content-type", "accept", "x-request-id", "x-mesh-beat", TYPED_MODEL, AGENT_HEADER)
+_FORWARDED_HEADERS: Final = ("content-type", "accept", "x-request-id", "x-mesh-beat", TYPED_MODEL_HEADER, AGENT_HEADER)
 # If a node rejects one of these parameters, the request is tried on other nodes, because older releases accept a
 # narrower range of values.
 _VERSION_DEPENDENT_PARAMETERS: Final = (*SUPPORTED_PARAMETERS, "max_completion_tokens", "logit_bias")
@@ -145,9 +145,9 @@ class RequestForwarder:
         unsupported: Response | None = None
         again = set[NodeId]()
         gone = ""
-        hope = ReconnectDeadline()
+        reconnect_deadline = ReconnectDeadline()
         left = deque(entries(self._directory(), digest))
-        while left or (busy is None and (left := await self._wait_for_lost_entries(again, hope, digest))):
+        while left or (busy is None and (left := await self._wait_for_lost_entries(again, reconnect_deadline, digest))):
             member, had = left.popleft(), way_out.kept.parts
             entry, tried_at = member.node_id, trio.current_time()
             link = None
@@ -158,7 +158,7 @@ class RequestForwarder:
                 if not _lacks_parameter(response, request.path):
                     return await way_out.whole(response)
                 unsupported = response
-                hope.give_up(entry)
+                reconnect_deadline.give_up(entry)
             except (PeerError, NotReady, Busy) as error:
                 if way_out.kept.parts > had:
                     name = self._directory().label(entry)
@@ -167,10 +167,10 @@ class RequestForwarder:
                         raise NotReady(f"{gone}; the response cannot be continued: {why}") from error
                     same_model = entries(self._directory(), member.advert.offer.digest)
                     left, again = deque(each for each in same_model if each.node_id != entry), set()
-                    hope = ReconnectDeadline(far=self._directory().far_ms(entry) > 0)
+                    reconnect_deadline = ReconnectDeadline(far=self._directory().far_ms(entry) > 0)
                 last = error
                 busy = error if isinstance(error, Busy) else busy
-                _note_failure(hope, entry, error, heard_s=link.last_heard - tried_at if link else 0.0)
+                _note_failure(reconnect_deadline, entry, error, heard_s=link.last_heard - tried_at if link else 0.0)
                 if isinstance(error, LinkLost) and entry not in again:
                     again.add(entry)
                     left.append(member)
@@ -191,14 +191,14 @@ class RequestForwarder:
         raise NoOtherEntry("no node of this room can take requests for this model now")
 
     async def _wait_for_lost_entries(
-        self, lost: Collection[NodeId], hope: ReconnectDeadline, digest: str
+        self, lost: Collection[NodeId], reconnect_deadline: ReconnectDeadline, digest: str
     ) -> deque[Member]:
         """Wait for ``lost`` entry nodes to come back, and return those that are worth retrying.
 
         The result is empty after the timeout, or once this node has loaded the model itself.
         """
-        while expected := hope.renew(_lost_entries(self._directory(), lost), trio.current_time()):
-            if can_answer_alone(self._directory(), digest):
+        while expected := reconnect_deadline.renew(_lost_entries(self._directory(), lost), trio.current_time()):
+            if can_serve_alone(self._directory(), digest):
                 break
             await trio.sleep(RECONNECT_DELAY_S)
             if present := deque(filter(_present, expected)):
@@ -216,15 +216,15 @@ def _lost_entries(directory: Directory, lost: Collection[NodeId]) -> list[Member
     return [replace(each, refuses=False) if each.advert.outside and each.far_ms else each for each in members]
 
 
-def _note_failure(hope: ReconnectDeadline, entry: NodeId, error: MeshdError, *, heard_s: float) -> None:
+def _note_failure(reconnect_deadline: ReconnectDeadline, entry: NodeId, error: MeshdError, *, heard_s: float) -> None:
     """Record that the node serving a forwarded request has failed, and update how long to wait for it to reconnect.
 
     ``heard_s`` is how long the node stayed responsive during this attempt.
     """
     if isinstance(error, LinkLost):
-        hope.lost(entry, trio.current_time(), anew=heard_s > SILENCE_TIMEOUT_S)
+        reconnect_deadline.lost(entry, trio.current_time(), anew=heard_s > SILENCE_TIMEOUT_S)
     else:
-        hope.give_up(entry)
+        reconnect_deadline.give_up(entry)
 
 
 def _lacks_parameter(response: Response | None, path: str) -> bool:

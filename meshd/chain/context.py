@@ -14,7 +14,7 @@ from typing import Final
 from meshd.directory import Directory, Member
 from meshd.models.dtypes import GGUF
 from meshd.models.sizes.kv_budget import kv_bytes_for, kv_type_of, tokens_held, with_kv_type
-from meshd.planning.node_memory import released_tokens
+from meshd.planning.node_memory import legacy_context_limit
 from meshd.status import coverage
 from meshd.vocabulary import Q8, LayerRange, ModelSpec, NodeId, NodeStatus
 
@@ -95,7 +95,7 @@ def _tokens_at(member: Member, layers: LayerRange, spec: ModelSpec) -> int:
     advert = member.advert
     if advert.offer.kv_tokens or not advert.capability.capacity_mb:
         return advert.offer.kv_tokens or spec.context
-    return released_tokens(spec, layers, advert.capability.capacity_mb, len(advert.offers))
+    return legacy_context_limit(spec, layers, advert.capability.capacity_mb, len(advert.offers))
 
 
 class AnnouncedContext:

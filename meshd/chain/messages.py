@@ -69,7 +69,7 @@ MAX_PLAN_BYTES: Final = 8 << 10
 PLAN_CACHE_SIZE: Final = 128
 
 _Name = Annotated[str, Meta(max_length=128)]
-_Guess = Annotated[tuple[TokenId, ...], Meta(max_length=MAX_DRAFTS_IN_FLIGHT)]
+_DraftTokens = Annotated[tuple[TokenId, ...], Meta(max_length=MAX_DRAFTS_IN_FLIGHT)]
 _Rank = Annotated[int, Meta(ge=0, lt=1 << 62)]
 _FlatHop = tuple[HexNodeId, int, int, Count]  # The items are the node, first layer, end layer and engine generation.
 _FlatRoute = Annotated[list[Any], Meta(min_length=1, max_length=MAX_HOPS)]
@@ -199,8 +199,8 @@ class Step(Payload, frozen=True):
     history: tuple[TokenId, ...] = ()
     trail: _Trail = ()
     rows: bytes = b""
-    guess: _Guess = ()
-    recent: _Guess = ()
+    guess: _DraftTokens = ()
+    recent: _DraftTokens = ()
     guide: Guide | None = None
     drafts: DraftCount = 0  # The exit stage's MTP head is asked for this many draft tokens.
     # The MTP head returns its draft tokens in groups of this size (see `first_drafts`).
@@ -338,7 +338,7 @@ class Reply(_OfAttempt, frozen=True):
     prepared: bool = False
     choices: Annotated[tuple[Choice, ...], Meta(max_length=MAX_CHOICES)] = ()
     trail: _Trail = ()
-    guess: _Guess = ()
+    guess: _DraftTokens = ()
     drafts: DraftIds = ()
     draft_ms: Amount = 0.0
     drafts_follow: bool = False

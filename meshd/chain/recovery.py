@@ -241,7 +241,7 @@ class _FailureRecord:
     times: int  # This counts the node's failures since the last token.
 
     @property
-    def hopeless(self) -> bool:
+    def unrecoverable(self) -> bool:
         """Whether the node has failed too often to be retried for the current token.
 
         An unresponsive or full node is not retried; each timeout costs 1.5 s. Other failures allow one retry, because
@@ -269,13 +269,13 @@ class NodeFailures:
             node for node, case in self._cases.items() if now < case.at + PENALTY_S and case.stamp == self._stamp(node)
         }
 
-    def hopeless(self) -> set[NodeId]:
+    def unrecoverable(self) -> set[NodeId]:
         """Return the nodes not to retry for this token, even as a last resort."""
-        return {node for node, case in self._cases.items() if case.hopeless and case.stamp == self._stamp(node)}
+        return {node for node, case in self._cases.items() if case.unrecoverable and case.stamp == self._stamp(node)}
 
     def full(self) -> set[NodeId]:
         """Return the nodes that are excluded for this token because they were full."""
-        return {node for node in self.hopeless() if self._cases[node].why is LossReason.FULL}
+        return {node for node in self.unrecoverable() if self._cases[node].why is LossReason.FULL}
 
     def allow_retry_of_full(self) -> None:
         """Allow full nodes to be retried."""
@@ -420,17 +420,17 @@ class ReplacementPolicy:
     def full(self, route: Route, bad: Set[NodeId], now: float, *, spares: bool = True) -> bool:
         """Return whether the ``bad`` nodes could be replaced if the nodes that are at capacity had free space."""
         full = self._failures.full()
-        tiers = [self._failures.hopeless() - full]
+        tiers = [self._failures.unrecoverable() - full]
         return bool(full) and not self._reroute(route, bad, "full", tiers, now, spares=spares).missing
 
     def awaits_spares(self, missing: Iterable[LayerRange]) -> bool:
         """Whether nodes that have not failed this request are about to run the ``missing`` layers from their disks."""
-        return self._replicas.on_disks(missing, self._failures.hopeless())
+        return self._replicas.on_disks(missing, self._failures.unrecoverable())
 
     def around(self, route: Route, bad: Set[NodeId], reason: str, reporter: NodeId, now: float) -> Rerouted:
         """Return ``route`` without the ``bad`` nodes, which ``reporter`` could not reach."""
-        avoid, hopeless = bad | self._failures.avoid(now), self._failures.hopeless()
-        found = self._reroute(route, bad, reason, [avoid, bad | hopeless], now)
+        avoid, unrecoverable = bad | self._failures.avoid(now), self._failures.unrecoverable()
+        found = self._reroute(route, bad, reason, [avoid, bad | unrecoverable], now)
         another = reason == "reset" and reporter != self._self and reporter not in bad
         # The fault may be in the reporting node's own link, so try replacing that node instead. This is done only once
         # per token.
@@ -439,20 +439,22 @@ class ReplacementPolicy:
             instead = self._reroute(route, {reporter}, reason, [avoid | {reporter}], now)
             found = found if instead.missing else instead
         if found.missing:
-            found = self._reroute(route, bad, reason, [hopeless], now)
+            found = self._reroute(route, bad, reason, [unrecoverable], now)
         if found.missing and not self.full(route, bad, now, spares=False):
-            found = self._over_spares(route, bad, reason, hopeless, now)
+            found = self._over_spares(route, bad, reason, unrecoverable, now)
         return found
 
-    def _over_spares(self, route: Route, bad: Set[NodeId], reason: str, hopeless: Set[NodeId], now: float) -> Rerouted:
+    def _over_spares(
+        self, route: Route, bad: Set[NodeId], reason: str, unrecoverable: Set[NodeId], now: float
+    ) -> Rerouted:
         """Replace the stages on the ``bad`` nodes, running layers from disk where no replica is left.
 
         A node that is only reloading its in-memory layers keeps the state of the stages that it runs from disk, so
         those stages are not replaced.
         """
         at_bad = [hop for hop in route if hop.node_id in bad]
-        lost = [hop for hop in at_bad if hop.node_id in hopeless or not self._replicas.has_spare(hop)] or at_bad
-        return reroute(route, lost, reason=reason, replicas=self._replicas, tiers=[hopeless], now=now, spares=True)
+        lost = [hop for hop in at_bad if hop.node_id in unrecoverable or not self._replicas.has_spare(hop)] or at_bad
+        return reroute(route, lost, reason=reason, replicas=self._replicas, tiers=[unrecoverable], now=now, spares=True)
 
     def beside(self, route: Route, slow: Set[NodeId], reason: str, now: float) -> Rerouted | None:
         """Return a route to run in parallel that avoids the ``slow`` nodes, or None.

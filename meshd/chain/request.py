@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from meshd.inference.engine import Choice, Constraint, Sampling
 from meshd.inference.marks import Marks
-from meshd.inference.pictures import PromptPictures
+from meshd.inference.pictures import PromptImages
 from meshd.inference.schedule import Answers
 from meshd.signals import Signal
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId, Route, SessionId
@@ -48,7 +48,7 @@ class GenerationRequest:
     # These ranges locate earlier responses in the prompt (`TurnMarks.answers`). None means that this is not a chat, so
     # the response is not cached.
     answers: Answers | None = None
-    pictures: PromptPictures = field(default_factory=PromptPictures)
+    pictures: PromptImages = field(default_factory=PromptImages)
     marks: Marks = ()
     # For a coding agent started by ``meshd launch``, this is the token count of its system prompt, whose KV state is
     # cached on disk.

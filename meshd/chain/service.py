@@ -41,7 +41,7 @@ class ChainService:
     """Runs this node's own requests as their entry node, and computes its layers for any entry node.
 
     Observers subscribe to ``requests`` (each local request, with its event signal) and ``steps`` (each engine run, with
-    its result). ``drafts`` are the sources of draft tokens, ``guessing`` returns their expected performance, and
+    its result). ``drafts`` are the sources of draft tokens, ``draft_estimate`` returns their expected performance, and
     ``reclaim`` asks them to free memory (`HopTable.reclaim`).
 
     ``max_requests`` limits the requests that this node owns, and ``max_relayed`` the sessions with state here. New
@@ -61,7 +61,7 @@ class ChainService:
         max_relayed: int = MAX_RELAYED,
         max_computing: int = MAX_RELAYED,
         drafts: Sequence[DraftSource] = (),
-        guessing: Callable[[], DraftEstimate] = DraftEstimate,
+        draft_estimate: Callable[[], DraftEstimate] = DraftEstimate,
         reclaim: Callable[[int], bool] = lambda _tokens: False,
         planned_context: Callable[[], int] = lambda: 0,
     ) -> None:
@@ -74,7 +74,7 @@ class ChainService:
             max_sessions=max_relayed,
             max_computing=max_computing,
         )
-        self._routes = RouteChooser(roster, planner, served, guessing)
+        self._routes = RouteChooser(roster, planner, served, draft_estimate)
         self._prefills = SharedPrefills(roster, links)
         self._entry = Entry(
             EntryParts(

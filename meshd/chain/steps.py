@@ -58,7 +58,7 @@ def window_rows_of(row_bytes: int) -> int:
     return min(WINDOW_ROWS, max(_WINDOW_BYTES // row_bytes, 1))
 
 
-def leading_rows(chunk_rows: int, stages: int) -> int:
+def shared_prefill_window_tokens(chunk_rows: int, stages: int) -> int:
     """Return the limit on in-flight tokens for a prefill whose prefix other requests may share.
 
     It keeps all stages busy, but is small enough that the prefill can still pause where a newly arrived prompt
@@ -83,7 +83,7 @@ def gpu_chunk_rows(block_rows: int, *, gpu_s: float, processor_s: float, row_byt
     return rows
 
 
-def lone_chunk_rows(block_rows: int, block_s: float) -> int:
+def single_node_chunk_tokens(block_rows: int, block_s: float) -> int:
     """Return the prefill chunk size, in tokens, for a model's only node, which takes ``block_s`` per block.
 
     No other stage or standby is waiting, so a chunk can hold several blocks. A MoE model then reads its weights only
@@ -115,7 +115,7 @@ class Attempt:
 
     ``unacked`` holds the steps in flight, and ``swaps`` the node replacements since the last token. ``sent`` counts
     only committed tokens. The in-flight draft tokens (``guesses``) follow them, with their acceptance rates in
-    ``chances``. ``windows`` is True if every hop reported that drafts do not change its results, and ``pipelines`` if
+    ``acceptance_rates``. ``windows`` is True if every hop reported that drafts do not change its results, and ``pipelines`` if
     all accept speculative steps.
     """
 
@@ -130,7 +130,7 @@ class Attempt:
     pipelines: bool = False
     skipped: bool = False  # After a hop skips a speculative step, no more are sent until the next committed token.
     guesses: list[int] = field(default_factory=list)
-    chances: list[float] = field(default_factory=list)
+    acceptance_rates: list[float] = field(default_factory=list)
     unacked: list[SentStep] = field(default_factory=list)
     answered: SentStep | None = None  # This is the most recently acknowledged step.
     # The per-stage statistics of the first reply that carried a token are kept, to report how many tokens each stage
@@ -161,7 +161,7 @@ class Attempt:
     def commit_drafts(self, count: int) -> None:
         """Commit the first ``count`` draft tokens, which were accepted."""
         self.sent += count
-        del self.guesses[:count], self.chances[:count]
+        del self.guesses[:count], self.acceptance_rates[:count]
 
     def roll_back_to(self, position: int) -> int | None:
         """Roll the attempt back so that tokens from ``position`` onwards count as unsent.
@@ -169,7 +169,7 @@ class Attempt:
         Returns the sequence number of the last step that this cancels, or None if no step is cancelled.
         """
         self.sent = min(self.sent, position)
-        del self.guesses[position - self.sent :], self.chances[position - self.sent :]
+        del self.guesses[position - self.sent :], self.acceptance_rates[position - self.sent :]
         last = self.unacked[-1] if self.unacked else None
         self.unacked = [sent for sent in self.unacked if sent.end <= position]
         return last.seq if last and last.end > position else None
@@ -222,7 +222,7 @@ class StepBuilder:
         # In a chat, the hops may cache the response for the next turn.
         self.chat = request.answers is not None and request.sticky
         self.spans = request.pictures.spans  # These are the token ranges of the prompt's images.
-        self._pictures = request.pictures
+        self._images = request.pictures
         self._max_tokens = request.max_tokens
         self.eos_ids = request.eos_ids
         self._sampling = request.sampling
@@ -344,8 +344,8 @@ class StepBuilder:
 
     def _verified(self, reply: Reply) -> int:
         first = reply.end - len(reply.guess)
-        for guess, token in zip(reply.guess, self.ids[first:], strict=False):
-            if guess != token:
+        for draft, token in zip(reply.guess, self.ids[first:], strict=False):
+            if draft != token:
                 break
             first += 1
         return first
@@ -410,7 +410,7 @@ class StepBuilder:
 
     def _rows(self, ids: list[int], start: int) -> bytes:
         """Return the first hop's input for ``ids`` at position ``start``: the packed ids, then any image embeddings."""
-        return pack_ids(ids) + self._pictures.rows(start, start + len(ids)) if self._pictures else pack_ids(ids)
+        return pack_ids(ids) + self._images.rows(start, start + len(ids)) if self._images else pack_ids(ids)
 
     def _guide(self, exit_hop: Hop, targets: tuple[int, ...]) -> Guide:
         known = self.guided.get(exit_hop, 0)

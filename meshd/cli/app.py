@@ -181,11 +181,11 @@ def run_app(argv: list[str]) -> int:
             return 2
         context = getattr(wrong, "ctx", None)
         command = context.command_path if context else "meshd"
-        cure = _usage_hint(
+        remedy = _usage_hint(
             command, message, [name for param in context.command.params for name in param.opts] if context else []
         )
         message, _, near = message.rstrip(".").partition(". Did you mean ")
-        if near and not cure:
+        if near and not remedy:
             raise UsageError(f"{message}; did you mean {near}") from None
-        raise UsageError(f"{message}{cure}; see {command} --help") from None
+        raise UsageError(f"{message}{remedy}; see {command} --help") from None
     return status if isinstance(status, int) else 0

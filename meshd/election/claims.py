@@ -109,9 +109,9 @@ class Grants:
 
         Any other node that wants to unload those layers must request its own hold.
         """
-        for asker, layers in list(self._until):
-            if asker in replicas and not replicas[asker].overlaps(layers):
-                del self._until[asker, layers]
+        for requester, layers in list(self._until):
+            if requester in replicas and not replicas[requester].overlaps(layers):
+                del self._until[requester, layers]
 
     def forbids(self, leaves: Sequence[LayerRange], now: float) -> bool:
         """Return whether this node has promised a peer to keep any of these layers loaded."""

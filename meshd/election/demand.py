@@ -145,7 +145,7 @@ class ModelUsage:
         return self.running > 0 or now < self._busy_until
 
 
-class ModelTurn:
+class EvictionProtection:
     """Protects a newly loaded model from eviction for a while, so that competing models do not thrash.
 
     The protection lasts as long as the model switch took, so at most half of the time is spent loading. It ends early

@@ -183,7 +183,7 @@ class Elector:
         if self._watch.see(view, now):
             soon = now + self._rng.uniform(0.1, 0.5)
             self._consider_at = min(self._consider_at, max(soon, self._settled_at))
-            if now < self._settled_at and self._watch.mine is not None and self._takes_whole_anyway():
+            if now < self._settled_at and self._watch.mine is not None and self._always_loads_whole_model():
                 self._consider_at = self._settled_at = now
         if self._grants.any_active(now):
             self._grants.end_used(self._watch.replicas())
@@ -206,7 +206,7 @@ class Elector:
         if task is None or task.phase is not TaskPhase.ASKING or message.ask_id not in task.open_asks:
             return []
         if not message.granted:
-            return self._not_promised(task, now)
+            return self._on_hold_refused(task, now)
         task.open_asks.discard(message.ask_id)
         return [] if task.open_asks else self._promised(task, now)
 
@@ -298,7 +298,7 @@ class Elector:
             return self._recheck(task, now)
         if task.phase is TaskPhase.WAITING and task.move is not None:
             return self._ask(task, task.move.leaves, now)
-        return self._not_promised(task, now)
+        return self._on_hold_refused(task, now)
 
     # --- Decisions ---
 
@@ -504,7 +504,7 @@ class Elector:
 
     def _objection_window_s(self) -> float:
         """Return the seconds to wait before loading or releasing layers, so that other nodes can object."""
-        if self._pinned is not None or self._takes_whole_anyway():
+        if self._pinned is not None or self._always_loads_whole_model():
             return 0.0
         return (self._settings.haste_s if self._request_waits() else self._settings.claim_s) + self._watch.allowance_s
 
@@ -515,7 +515,7 @@ class Elector:
         """Return whether to unload sooner, because a request is waiting for another model and this model is not busy."""
         return self._request_waits() and self.demand < Demand.BUSY
 
-    def _takes_whole_anyway(self) -> bool:
+    def _always_loads_whole_model(self) -> bool:
         """Return whether this node loads the whole model regardless of its peers, and so need not wait for their claims."""
         if self.shares or self.held is not None:
             return False
@@ -674,7 +674,7 @@ class Elector:
     def _ask(self, task: ReplicaTask, leaves: tuple[LayerRange, ...], now: float) -> list[Effect]:
         asked = replicas_for_holds(leaves, self._watch.replicas())
         if asked is None or self._grants.forbids(leaves, now):
-            return self._not_promised(task, now)
+            return self._on_hold_refused(task, now)
         return self._ask_for(task, asked, now)
 
     def _ask_for(self, task: ReplicaTask, asked: Iterable[tuple[NodeId, LayerRange]], now: float) -> list[Effect]:
@@ -687,18 +687,18 @@ class Elector:
             effects.append(AskHold(peer, HoldRequest(self._next_ask, layers)))
         return effects
 
-    def _answer(self, request: HoldRequest, asker: NodeId, now: float) -> list[Effect]:
+    def _answer(self, request: HoldRequest, requester: NodeId, now: float) -> list[Effect]:
         task, effects = self._task, list[Effect]()
         granted = self.held is not None and self.held.covers(request.layers)
         if task is not None and (task.move is not None or task.release) and granted:
             if task.phase is TaskPhase.ASKING:
-                granted = asker < self.me
+                granted = requester < self.me
             elif task.phase is not TaskPhase.CLAIMED and not self._loads_first(task):
                 granted = False
             if granted and task.phase in {TaskPhase.ASKING, TaskPhase.CLAIMED}:
-                effects += self._not_promised(task, now)
-        granted = granted and self._grants.grant(asker, request.layers, now)
-        return [AnswerHold(asker, HoldAnswer(request.ask_id, granted)), *effects]
+                effects += self._on_hold_refused(task, now)
+        granted = granted and self._grants.grant(requester, request.layers, now)
+        return [AnswerHold(requester, HoldAnswer(request.ask_id, granted)), *effects]
 
     def _promised(self, task: ReplicaTask, now: float) -> list[Effect]:
         """Release the old layer range, now that other replicas have promised to keep serving it."""
@@ -719,7 +719,7 @@ class Elector:
         task.enter(TaskPhase.DROPPING, due=NEVER)
         return [Drop(old)]
 
-    def _not_promised(self, task: ReplicaTask, now: float) -> list[Effect]:
+    def _on_hold_refused(self, task: ReplicaTask, now: float) -> list[Effect]:
         """Keep the old layer range, because other replicas have not promised to keep serving it.
 
         If the new range is already loaded, wait briefly and ask them again.
@@ -748,7 +748,7 @@ class Elector:
             return self._promised(task, now)
         replicas = {node: layers for node, layers in self._watch.replicas().items() if node in staying}
         asked = replicas_for_holds([task.layers], replicas)
-        return self._not_promised(task, now) if asked is None else self._ask_for(task, asked, now)
+        return self._on_hold_refused(task, now) if asked is None else self._ask_for(task, asked, now)
 
     def _drain(self, task: ReplicaTask, now: float) -> list[Effect]:
         """Drop the layers once no request uses them, or cancel the drain if they are needed again."""

@@ -27,7 +27,7 @@ from meshd.inference.supervisor import EngineSupervisor
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.planning.assign import REASON_LABELS, smallest_layer_mb
-from meshd.planning.footprint import uncut_note
+from meshd.planning.footprint import unshardable_note
 from meshd.planning.settings import ElectionSettings
 from meshd.signals import Signal
 from meshd.status.model import AWAY, NO_REASON, Reason, ReasonCode
@@ -122,7 +122,7 @@ class ElectionService:
             name = self._spec.name
             what = (
                 f"{name}, which cannot be sharded"
-                if uncut_note(self._spec, self._settings.stride)
+                if unshardable_note(self._spec, self._settings.stride)
                 else f"one layer of {name}"
             )
             text = f"too small for {what}: {decision.short_mb} MB short ({need_mb} MB needed)"
@@ -192,7 +192,7 @@ class ElectionService:
         view = RoomView(
             adverts=tuple(as_delivered(member) for member in present),
             admitted=frozenset(member.node_id for member in present if member.admitted),
-            suspects=frozenset(member.node_id for member in present if member.is_unheard),
+            suspects=frozenset(member.node_id for member in present if member.is_unresponsive),
             leaving=leaving(self._roster.directory),
             surroundings=self._surroundings(),
             allowance_s=allowance_s(max((member.far_ms for member in present), default=0.0)),
@@ -266,10 +266,10 @@ class ElectionService:
             if self.last is not None:
                 await trio.to_thread.run_sync(self._remember, self.last)
 
-    async def _ask(self, peer: NodeId, question: Message) -> None:
+    async def _ask(self, peer: NodeId, request: Message) -> None:
         try:
             with trio.move_on_after(HOLD_REQUEST_TIMEOUT_S):
-                if (answer := await ask_peer(self._links, peer, question)) is not None:
+                if (answer := await ask_peer(self._links, peer, request)) is not None:
                     given = HoldAnswer.read_untrusted(answer)
                     # Refresh the view of the room first, because another node may have loaded the missing layers since
                     # the request was sent.

@@ -109,8 +109,8 @@ def _devices(options: argparse.Namespace, ledger: Ledger) -> list[Device]:
     if options.barred and (lost := rotate.barred_id(ledger, options.barred)[1]):
         devices = [device for device in devices if device.where != lost.where]
     if not devices:
-        cure = "a list is given with -f, -i is the SSH key" if options.identity else "see mass-equip --help"
-        raise UsageError(f"no device is named, and none was equipped from here yet; {cure}")
+        remedy = "a list is given with -f, -i is the SSH key" if options.identity else "see mass-equip --help"
+        raise UsageError(f"no device is named, and none was equipped from here yet; {remedy}")
     return (
         _not_barred(devices, ledger) if options.command in _COMMANDS_THAT_SEND_KEYS and not options.readmit else devices
     )
@@ -166,7 +166,7 @@ def _dispatch(fleet: Fleet, session: SshSession, options: argparse.Namespace, pl
 
 def _install(fleet: Fleet, options: argparse.Namespace, supplied: list[Path], place: Path) -> None:
     ledger = fleet.ledger
-    wish = InstallOptions(
+    install_options = InstallOptions(
         model=options.model,
         flags=tuple(user_text.split_words(ledger.flags)),
         gguf=options.gguf,
@@ -179,9 +179,9 @@ def _install(fleet: Fleet, options: argparse.Namespace, supplied: list[Path], pl
     )
     cargo = wheels.load(supplied, place, ledger.folder / "wheels")
     if options.command == "upgrade":
-        Upgrade(fleet, wish, cargo, place).run()
+        Upgrade(fleet, install_options, cargo, place).run()
     else:
-        EquipRun(fleet, wish, cargo, place).run()
+        EquipRun(fleet, install_options, cargo, place).run()
 
 
 def _rotate(fleet: Fleet, options: argparse.Namespace) -> list[str]:

@@ -108,8 +108,8 @@ class SshSession:
                 time.sleep(_JUMP_PAUSE_S)
 
     def close(self) -> None:
-        for asker in list(self._transports.values()):
-            asker.close()
+        for transport in list(self._transports.values()):
+            transport.close()
 
 
 class SshTransport:

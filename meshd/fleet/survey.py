@@ -46,8 +46,8 @@ def waves(fleet: Fleet, checks: Callable[[Device], Sequence[Preparation]]) -> It
         answered = [worker for worker in fleet.workers if worker.found]
         joins = any(worker.device.where not in known or not worker.facts.config for worker in answered)
         needs_member = joins and any(asked[future].device.where in known for future in pending)
-        patience_s = STRAGGLER_S if answered and not needs_member else None
-        done, pending = wait(pending, patience_s, FIRST_COMPLETED)
+        timeout_s = STRAGGLER_S if answered and not needs_member else None
+        done, pending = wait(pending, timeout_s, FIRST_COMPLETED)
         if not done:
             break
     met: list[Worker] = []

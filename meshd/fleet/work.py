@@ -232,9 +232,9 @@ def require_full_coverage(fleet: Fleet, *, patience_s: float) -> None:
             if hive.can_answer and (late or serving <= judged | {seen.status.node_id}):
                 return
             if late:
-                cure = "add a device or memory; `meshd doctor` on a device names the causes"
+                remedy = "add a device or memory; `meshd doctor` on a device names the causes"
                 which = f" for {hive.model}" if seen.hives else ""
-                raise LocalError(f"the room cannot answer{which} ({hive.status}): {cure}")
+                raise LocalError(f"the room cannot answer{which} ({hive.status}): {remedy}")
             time.sleep(POLL_EVERY_S)
 
 

@@ -73,7 +73,11 @@ class GossipCore:
         self._recall = SuspectProber(self._room, self._refutation)
         self._reach = PathTracker(self._room, self._refutation)
         self._table = MemberTable(
-            self._room, verify, joined=self._joined, fell_silent=self._recall.fell_silent, accused=self._on_suspected
+            self._room,
+            verify,
+            joined=self._joined,
+            fell_silent=self._recall.fell_silent,
+            on_suspected=self._on_suspected,
         )
         if settings.detector == "swim":
             self._detector = SwimDetector(self._room, self._raise_suspicion)
@@ -222,7 +226,7 @@ class GossipCore:
         record = self._room.records.get(node_id)
         if record is not None and record.live and not self._reach.may_blame_gateway(record, now):
             if self.settings.detector == "swim":
-                self._table.accuse(record, now)
+                self._table.raise_suspicion(record, now)
             elif record.belief.rank is Rank.ALIVE:
                 self._table.judged(record, Rank.SUSPECT, now)
             self._refutation.tell(record, now)
@@ -292,14 +296,14 @@ class GossipCore:
         elif kind in ("probe", "repeat", "late", "verdict", "relay"):
             self._detector.timer(key, now)
         elif kind == "suspect":
-            self._table.suspicion_over(NodeId(str(subject)), now)
+            self._table.on_suspicion_timeout(NodeId(str(subject)), now)
         elif kind == "recall":
             self._recall.timer(now)
         elif kind == "push-pull":
             self._start_exchange(now)
         elif kind == "reconnect":
             self._dialer.timer(now)
-            for record in self._requests.silent_foreigners(now):
+            for record in self._requests.timed_out_incompatible_members(now):
                 self._raise_suspicion(record, now)
         elif kind == "sightings":
             self.sightings.timer(now)
@@ -333,7 +337,7 @@ class GossipCore:
 
     def _recover_from_isolation(self, gap: float, now: float) -> None:
         """Recover from isolation or a pause: extend suspicion timeouts, stop gossiping our suspicions, and resync."""
-        self._table.give_time(gap)
+        self._table.extend_suspicion_timeouts(gap)
         self._room.rumours.drop_label(self.node_id)
         self._room.timers.set(("push-pull", None), now)
 
@@ -349,8 +353,8 @@ class GossipCore:
             self._requests.foreign(datagram.wire, sender, source, now)
             self._room.effects.append(Changed())
             return self._done(now)
-        for rumour in datagram.rumours:
-            self._apply_update(rumour, source, now)
+        for update in datagram.rumours:
+            self._apply_update(update, source, now)
         for health in datagram.health:
             self._room.heard_health(health, now)
         record = self._room.records.get(sender)
@@ -392,16 +396,16 @@ class GossipCore:
             self._recover_from_isolation(gap, now)
         self._refutation.tell(record, now)
 
-    def _apply_update(self, rumour: GossipUpdate, source: Endpoint, now: float) -> None:
-        match rumour:
+    def _apply_update(self, update: GossipUpdate, source: Endpoint, now: float) -> None:
+        match update:
             case SignedAdvert():
-                self._word(rumour, source, now)
-            case SuspicionReport() if rumour.subject == self.node_id:
-                self._refutation.answer(rumour, source, now)
+                self._word(update, source, now)
+            case SuspicionReport() if update.subject == self.node_id:
+                self._refutation.answer(update, source, now)
             case SuspicionReport():
-                self._table.receive_suspicion(rumour, now)
+                self._table.receive_suspicion(update, now)
             case Jam():
-                self._jam(rumour, now)
+                self._jam(update, now)
 
     def _word(self, word: SignedAdvert, source: Endpoint, now: float) -> None:
         try:
@@ -445,11 +449,11 @@ class GossipCore:
         """Mark a member that failed a liveness probe as suspect, unless the fault may lie with this node or with a relay."""
         is_excused = self._reach.may_blame_gateway(record, now)
         if not is_excused and self._room.guard.isolated_until(now, self._room.live_peers) is None:
-            self._table.accuse(record, now)
+            self._table.raise_suspicion(record, now)
             self._refutation.tell(record, now)
 
     def _on_suspected(self, record: Record) -> None:
-        self._detector.accused(record)
+        self._detector.on_suspected(record)
 
     def _joined(self, record: Record, now: float) -> None:
         """Handle a new or returning member. If it is the only live peer, start a full state sync (push-pull) immediately."""

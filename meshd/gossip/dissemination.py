@@ -55,26 +55,26 @@ class PushPull:
         if record is not None:
             record.doubted = False
             return record
-        said, body, signature = statement_untrusted(word.statement)
-        if said.node_id != self._room.node_id:
+        statement, body, signature = statement_untrusted(word.statement)
+        if statement.node_id != self._room.node_id:
             return None
-        elsewhere = self._elsewhere_untrusted(word, said)
-        newer = mine is not None and said.version >= mine.version
-        if (newer or elsewhere) and self._verify(said.node_id, body, signature):
+        elsewhere = self._clone_addresses_untrusted(word, statement)
+        newer = mine is not None and statement.version >= mine.version
+        if (newer or elsewhere) and self._verify(statement.node_id, body, signature):
             self.elsewhere = elsewhere
             if newer:
-                self._local.outrank(said.epoch, said.incarnation, now)
+                self._local.outrank(statement.epoch, statement.incarnation, now)
         return None
 
-    def _elsewhere_untrusted(self, word: SignedAdvert, said: Statement) -> tuple[Endpoint, ...]:
+    def _clone_addresses_untrusted(self, word: SignedAdvert, statement: Statement) -> tuple[Endpoint, ...]:
         """Return the addresses in an advertisement with this node's id that are not this node's own.
 
         They may belong to a cloned device. The result is empty if the advertisement is missing or invalid.
         """
-        if word.advert is None or short_hash(word.advert) != said.advert_hash:
+        if word.advert is None or short_hash(word.advert) != statement.advert_hash:
             return ()
         try:
-            advert = advert_untrusted(word.advert, said.node_id, said.epoch, said.incarnation)
+            advert = advert_untrusted(word.advert, statement.node_id, statement.epoch, statement.incarnation)
         except BadDatagram:
             return ()
         return tuple(endpoint for endpoint in advert.addresses if endpoint not in self._local.advert.addresses)
@@ -128,12 +128,12 @@ class PushPull:
             # Skip invalid membership announcements. The member table counts those with a bad signature.
             with contextlib.suppress(BadDatagram):
                 self.learn(word, now)
-        for accusation in message.accusations:
-            if accusation.subject == self._room.node_id:
-                if accusation.incarnation >= self._local.advert.incarnation and not self._local.left:
-                    self._local.refute(accusation.incarnation, accusation.accuser, now)
+        for suspicion in message.accusations:
+            if suspicion.subject == self._room.node_id:
+                if suspicion.incarnation >= self._local.advert.incarnation and not self._local.left:
+                    self._local.refute(suspicion.incarnation, suspicion.accuser, now)
             else:
-                self._table.receive_suspicion(accusation, now)
+                self._table.receive_suspicion(suspicion, now)
 
     def _own_signed_advert(self) -> SignedAdvert:
         assert self._room.statement is not None  # noqa: S101 - the statement is signed at start-up
@@ -226,9 +226,9 @@ class AdvertRequests:
 
     def query_unknown_sender(self, sender: NodeId, source: Endpoint, now: float) -> None:
         """Request an unknown sender's advertisement, and send it ours."""
-        stranger = self._unknown_sender(sender, source, now)
-        if now >= stranger.asked_at + self._again_s:
-            stranger.asked_at = now
+        unknown_peer = self._unknown_sender(sender, source, now)
+        if now >= unknown_peer.asked_at + self._again_s:
+            unknown_peer.asked_at = now
             self._room.send(
                 Kind.PULL, source, now, wants=[sender], first=[self._room.packed_own_statement(advert=True)]
             )
@@ -260,7 +260,7 @@ class AdvertRequests:
         """Stop tracking an unknown sender once it has become a member."""
         self._unknown_senders.pop(node_id, None)
 
-    def silent_foreigners(self, now: float) -> list[Record]:
+    def timed_out_incompatible_members(self, now: float) -> list[Record]:
         """Return the incompatible members that have timed out. The failure detector does not probe them."""
         return [
             r
@@ -283,12 +283,12 @@ class AdvertRequests:
         ]
 
     def _unknown_sender(self, sender: NodeId, source: Endpoint, now: float) -> _UnknownSender:
-        stranger = self._unknown_senders.setdefault(sender, _UnknownSender(source, now))
-        stranger.source, stranger.heard_at = source, now
+        unknown_peer = self._unknown_senders.setdefault(sender, _UnknownSender(source, now))
+        unknown_peer.source, unknown_peer.heard_at = source, now
         self._unknown_senders.move_to_end(sender)
         while len(self._unknown_senders) > MAX_UNKNOWN_SENDERS:
             self._unknown_senders.popitem(last=False)
-        return stranger
+        return unknown_peer
 
     def _packed_statement(self, node_id: NodeId) -> bytes | None:
         if node_id == self._room.node_id:

@@ -3,7 +3,7 @@
 Targets follow a ring (`state.Ring`): in round k, a node probes the live member k places after it by id. Pings carry k
 to synchronise the rounds, so every member is probed exactly once per period, each time by a different node. With SWIM's
 random order, 1 % of node failures go unprobed for 4 s (simulated with 40 nodes). Suspects are sometimes probed out of
-turn, to resolve the suspicion early. ``accuse`` is called at most once per period.
+turn, to resolve the suspicion early. ``raise_suspicion`` is called at most once per period.
 
 Poor local health extends the probe timeout but does not delay the next probe. If both were delayed, it would take a
 minute to detect that half the room had lost power (simulated).
@@ -63,9 +63,9 @@ class SwimDetector:
     Its timer keys are ``("probe", None)``, ``("repeat" | "late" | "verdict", number)`` and ``("relay", seq)``.
     """
 
-    def __init__(self, room: GossipState, accuse: Callable[[Record, float], None]) -> None:
+    def __init__(self, room: GossipState, raise_suspicion: Callable[[Record, float], None]) -> None:
         self._room = room
-        self._raise_suspicion = accuse
+        self._raise_suspicion = raise_suspicion
         self._suspected_at = -1e9
         self._urgent: deque[NodeId] = deque(maxlen=8)
         self._probes: dict[int, _Probe] = {}
@@ -78,7 +78,7 @@ class SwimDetector:
         """Schedule the first probe after a random delay, so that nodes that start together do not probe simultaneously."""
         self._room.timers.set(("probe", None), now + self._room.rng.random() * self._room.settings.period_s)
 
-    def accused(self, record: Record) -> None:
+    def on_suspected(self, record: Record) -> None:
         """Decide at random whether to probe a suspect next, so that only a few nodes verify each suspicion."""
         others = max(1, self._room.live_peers - 1)
         if (

@@ -213,8 +213,8 @@ async def survey(bound: Endpoint) -> list[str]:
     """
     import zeroconf  # noqa: PLC0415 - this is imported only when mDNS is used
 
-    question = zeroconf.DNSOutgoing(0)
-    question.add_question(zeroconf.DNSQuestion("_services._dns-sd._udp.local.", _PTR, _IN))
+    query = zeroconf.DNSOutgoing(0)
+    query.add_question(zeroconf.DNSQuestion("_services._dns-sd._udp.local.", _PTR, _IN))
     present = await trio.to_thread.run_sync(interfaces)
     lines: list[str] = []
     async with trio.open_nursery() as nursery:
@@ -223,20 +223,20 @@ async def survey(bound: Endpoint) -> list[str]:
             reachable = {endpoint.host for endpoint in advertised(bound, None, [replace(interface, up=True)])}
             for host in [host for host in interface.addresses if host in reachable][:1]:
                 if interface.up:
-                    nursery.start_soon(_ask_on, interface.name, host, question.packets()[0], lines)
+                    nursery.start_soon(_ask_on, interface.name, host, query.packets()[0], lines)
                 else:
                     lines.append(f"{interface.name} {host}: down")
     return sorted(lines)
 
 
-async def _ask_on(name: str, host: str, question: bytes, lines: list[str]) -> None:
+async def _ask_on(name: str, host: str, query: bytes, lines: list[str]) -> None:
     sent = received = 0
     fault = ""
     try:
         with trio.socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as sock:
             to = _multicast_on(sock, name, host)
             for _ in range(_SURVEY_QUERIES):
-                await sock.sendto(question, to)
+                await sock.sendto(query, to)
                 sent += 1
                 with trio.move_on_after(SURVEY_S / _SURVEY_QUERIES):
                     while await sock.recvfrom(_LONGEST):

@@ -16,7 +16,7 @@ from meshd.errors import BadDatagram
 from meshd.gossip.addresses import is_literal
 from meshd.gossip.messages.adverts import advert_untrusted
 from meshd.gossip.messages.datagrams import SuspicionReport
-from meshd.gossip.messages.encoding import MAX_JUMP
+from meshd.gossip.messages.encoding import MAX_PLAUSIBLE_INCARNATION
 from meshd.gossip.messages.statements import Statement, short_hash
 from meshd.gossip.settings import GossipSettings
 from meshd.links.interface import LinkPath
@@ -29,7 +29,7 @@ from meshd.vocabulary import WIRE, Advert, Endpoint, Health, NodeId, NodeStatus,
 
 # At most this many suspecting nodes are recorded per member. The lowest ids are kept, so the result does not depend on
 # merge order.
-MAX_ACCUSERS: Final = 8
+MAX_SUSPICION_REPORTERS: Final = 8
 
 
 class Rank(IntEnum):
@@ -53,7 +53,7 @@ class Belief:
     incarnation: int
     rank: Rank
     # These are the sorted ids of the nodes that suspect this exact epoch and incarnation.
-    accusers: tuple[NodeId, ...] = ()
+    reporters: tuple[NodeId, ...] = ()
     statement: Statement | None = None
 
     @property
@@ -85,16 +85,16 @@ def is_plausible_incarnation(incarnation: int, known: int) -> bool:
     higher number, so accepting such jumps would soon exhaust the range. All nodes apply this rule, so the suspected
     node refutes every suspicion that the others accept.
     """
-    return incarnation <= known or incarnation < MAX_JUMP
+    return incarnation <= known or incarnation < MAX_PLAUSIBLE_INCARNATION
 
 
 def merge(a: Belief, b: Belief) -> Belief:
     """Merge two views of a member, keeping the SWIM state with higher precedence and the newer signed statement."""
     strong, weak = (a, b) if a.standing >= b.standing else (b, a)
-    accusers = strong.accusers
-    if (strong.epoch, strong.incarnation) == (weak.epoch, weak.incarnation) and weak.accusers:
-        accusers = tuple(sorted({*strong.accusers, *weak.accusers}))[:MAX_ACCUSERS]
-    return replace(strong, accusers=accusers, statement=_newer(a.statement, b.statement))
+    reporters = strong.reporters
+    if (strong.epoch, strong.incarnation) == (weak.epoch, weak.incarnation) and weak.reporters:
+        reporters = tuple(sorted({*strong.reporters, *weak.reporters}))[:MAX_SUSPICION_REPORTERS]
+    return replace(strong, reporters=reporters, statement=_newer(a.statement, b.statement))
 
 
 def _newer(a: Statement | None, b: Statement | None) -> Statement | None:
@@ -131,9 +131,9 @@ class Suspicion:
     longest_s: float
     wanted: int
 
-    def deadline(self, accusers: int, able: int) -> float:
+    def deadline(self, reporters: int, able: int) -> float:
         """Return when the suspect will be declared dead. ``able`` is the number of members that could still confirm."""
-        confirmations = max(0, accusers - 1)
+        confirmations = max(0, reporters - 1)
         wanted = min(self.wanted, confirmations + able)
         if confirmations >= wanted:
             return self.started + self.shortest_s
@@ -227,7 +227,7 @@ class Record:
     health: Health = field(default_factory=Health)
     health_at: float | None = None
     health_body: bytes = b""
-    accusation_sent_at: float = -1e9  # The member was last notified at this time that it is suspected.
+    suspicion_sent_at: float = -1e9  # The member was last notified at this time that it is suspected.
     checked_at: float = -1e9  # This node last checked at this time over TCP whether the suspected member is alive.
     asked_at: float = -1e9  # This node last requested the member's signed state at this time.
     # This node last replied at this time to a second device that uses the member's identity key.
@@ -345,7 +345,7 @@ class Record:
             self.source, self.trips_ms = source, ()
 
     @property
-    def seems_far(self) -> bool:
+    def seems_remote(self) -> bool:
         """Whether all recent round trips were long enough to suggest that the member is at another site.
 
         Loopback is excluded, because there a long round trip only means that the machine is busy.
@@ -358,9 +358,9 @@ class Record:
 
     @property
     def distance_known(self) -> bool:
-        return len(self.trips_ms) >= (_MIN_REMOTE_RTT_SAMPLES if self.seems_far else 1)
+        return len(self.trips_ms) >= (_MIN_REMOTE_RTT_SAMPLES if self.seems_remote else 1)
 
-    def take_blob(self, blob: bytes) -> bool:
+    def store_encoded_advert(self, blob: bytes) -> bool:
         """Store the member's encoded advertisement, and return whether it was accepted.
 
         It must be valid, and match the hash in the member's newest signed announcement.
@@ -381,7 +381,7 @@ class Record:
         statement = self.belief.statement
         return statement is None or self.blob is None or short_hash(self.blob) != statement.advert_hash
 
-    def forget_run(self) -> None:
+    def reset_after_restart(self) -> None:
         """Reset the local observations after the member has restarted."""
         self.source = self.rtt_ms = self.last_heard_at = self.wire_seen = None
         self.way = self.dialled = None
@@ -398,7 +398,7 @@ class Record:
         self.rtt_ms = ms if self.rtt_ms is None else self.rtt_ms + _RTT_WEIGHT * (ms - self.rtt_ms)
         self.trips_ms = (*self.trips_ms, ms)[-_RTT_WINDOW_SAMPLES:]
         if self.distance_known:
-            self.far_ms = min(self.trips_ms) if self.seems_far else 0.0
+            self.far_ms = min(self.trips_ms) if self.seems_remote else 0.0
 
     def flapped(self, now: float) -> None:
         """Count a refuted suspicion, for flap damping."""

@@ -34,13 +34,13 @@ class MemberTable:
         *,
         joined: Callable[[Record, float], None],
         fell_silent: Callable[[Record, float], None],
-        accused: Callable[[Record], None],
+        on_suspected: Callable[[Record], None],
     ) -> None:
         self._room = room
         self._verify = verify
         self._joined = joined
         self._fell_silent = fell_silent
-        self._on_suspected = accused
+        self._on_suspected = on_suspected
         # Records are also indexed by the bytes of their newest signed announcement. Most gossip updates are duplicates,
         # which this index detects without decoding them.
         self._newest: dict[bytes, Record] = {}
@@ -56,36 +56,36 @@ class MemberTable:
         record = self._newest.get(word.statement)
         if record is not None and (word.advert is None or not record.wants_advert):
             return record
-        said, body, signature = statement_untrusted(word.statement)
-        if said.node_id == self._room.node_id:
+        statement, body, signature = statement_untrusted(word.statement)
+        if statement.node_id == self._room.node_id:
             return None  # This node keeps no record of itself.
-        record = self._room.records.get(said.node_id)
+        record = self._room.records.get(statement.node_id)
         known = record.belief.statement if record is not None else None
-        if record is not None and known is not None and known.version >= said.version:
-            if word.advert is not None and known.version == said.version and record.wants_advert:
+        if record is not None and known is not None and known.version >= statement.version:
+            if word.advert is not None and known.version == statement.version and record.wants_advert:
                 self._take_advert(record, word.advert)
             return record
-        if not self._verify(said.node_id, body, signature):
+        if not self._verify(statement.node_id, body, signature):
             self.forged += 1
-            raise BadDatagram(f"a gossip update in the name of {said.node_id} is not signed by it")
+            raise BadDatagram(f"a gossip update in the name of {statement.node_id} is not signed by it")
         if record is None:
-            return self._newcomer(said, word, now, via)
+            return self._newcomer(statement, word, now, via)
         before = record.belief
         if known is not None:
             self._newest.pop(known.encoded, None)
-        record.belief = merge(before, from_statement(said))
-        if said.epoch > before.epoch:
-            record.forget_run()
+        record.belief = merge(before, from_statement(statement))
+        if statement.epoch > before.epoch:
+            record.reset_after_restart()
         self._stated(record, word)
         self._settle(record, before, now)
         return record
 
-    def _newcomer(self, said: Statement, word: SignedAdvert, now: float, via: str) -> Record | None:
-        if said.left or len(self._room.records) >= MAX_MEMBERS:
+    def _newcomer(self, statement: Statement, word: SignedAdvert, now: float, via: str) -> Record | None:
+        if statement.left or len(self._room.records) >= MAX_MEMBERS:
             return None
-        record = Record(said.node_id, from_statement(said), now, via=via)
+        record = Record(statement.node_id, from_statement(statement), now, via=via)
         self._room.admit(record)
-        self._room.unaccused += 1
+        self._room.unsuspected += 1
         self._stated(record, word)
         self._joined(record, now)
         self._announce(record)
@@ -94,56 +94,56 @@ class MemberTable:
     def _stated(self, record: Record, word: SignedAdvert) -> None:
         self._newest[word.statement] = record
         blob = word.advert if word.advert is not None else record.blob
-        if blob is not None and not record.take_blob(blob):
+        if blob is not None and not record.store_encoded_advert(blob):
             word = SignedAdvert(word.statement)
         self._room.rumours.drop(record.node_id)
         self._room.rumours.add(record.node_id, "word", pack_statement(word))
 
     def _take_advert(self, record: Record, blob: bytes) -> None:
-        if record.take_blob(blob):
-            assert record.belief.statement is not None  # noqa: S101 - `take_blob` fails without a statement
+        if record.store_encoded_advert(blob):
+            assert record.belief.statement is not None  # noqa: S101 - `store_encoded_advert` fails without a statement
             word = SignedAdvert(record.belief.statement.encoded, blob)
             self._room.rumours.add(record.node_id, "word", pack_statement(word))
             self._announce(record)
 
     # --- suspicions
 
-    def accuse(self, record: Record, now: float) -> None:
+    def raise_suspicion(self, record: Record, now: float) -> None:
         """Record and spread our own suspicion of a live member."""
         b = record.belief
-        if b.live and self._room.node_id not in b.accusers:
+        if b.live and self._room.node_id not in b.reporters:
             self._merge_suspicion(
                 record, SuspicionReport(record.node_id, b.epoch, b.incarnation, self._room.node_id), now
             )
 
-    def receive_suspicion(self, accusation: SuspicionReport, now: float) -> None:
+    def receive_suspicion(self, suspicion: SuspicionReport, now: float) -> None:
         """Merge another node's report that a member is suspect or dead."""
-        record = self._room.records.get(accusation.subject)
+        record = self._room.records.get(suspicion.subject)
         if (
             record is None
             or self._room.settings.detector == "window"
-            or self._is_redundant_suspicion(record, accusation)
+            or self._is_redundant_suspicion(record, suspicion)
         ):
             return
         was_suspect = record.belief.rank is not Rank.ALIVE
-        self._merge_suspicion(record, accusation, now)
+        self._merge_suspicion(record, suspicion, now)
         if record.belief.rank is Rank.SUSPECT and not was_suspect:
             self._on_suspected(record)
 
-    def _is_redundant_suspicion(self, record: Record, accusation: SuspicionReport) -> bool:
+    def _is_redundant_suspicion(self, record: Record, suspicion: SuspicionReport) -> bool:
         """Return whether a suspicion can be ignored because it is already known, fully confirmed or implausible.
 
         That is true of most suspicions.
         """
         b = record.belief
         if not is_plausible_incarnation(
-            accusation.incarnation, b.statement.incarnation if b.statement is not None else 0
+            suspicion.incarnation, b.statement.incarnation if b.statement is not None else 0
         ):
             return True
-        standing = (accusation.epoch, accusation.incarnation, Rank.DEAD if accusation.dead else Rank.SUSPECT)
-        if b.standing != standing or accusation.dead:
+        standing = (suspicion.epoch, suspicion.incarnation, Rank.DEAD if suspicion.dead else Rank.SUSPECT)
+        if b.standing != standing or suspicion.dead:
             return b.standing >= standing
-        return accusation.accuser in b.accusers or len(b.accusers) > self._room.settings.confirmations
+        return suspicion.accuser in b.reporters or len(b.reporters) > self._room.settings.confirmations
 
     def judged(self, record: Record, rank: Rank, now: float) -> None:
         """Set a member's state as decided by the heartbeat-based failure detector. The change is not gossiped."""
@@ -151,30 +151,30 @@ class MemberTable:
         record.belief = replace(before, rank=rank)
         self._settle(record, before, now)
 
-    def _merge_suspicion(self, record: Record, accusation: SuspicionReport, now: float) -> None:
+    def _merge_suspicion(self, record: Record, suspicion: SuspicionReport, now: float) -> None:
         before = record.belief
-        after = merge(before, from_suspicion(accusation))
+        after = merge(before, from_suspicion(suspicion))
         if after == before:
             return
         record.belief = after
-        self._spread_suspicion(record, before, accusation)
+        self._spread_suspicion(record, before, suspicion)
         self._settle(record, before, now)
 
-    def _spread_suspicion(self, record: Record, before: Belief, accusation: SuspicionReport) -> None:
+    def _spread_suspicion(self, record: Record, before: Belief, suspicion: SuspicionReport) -> None:
         """Gossip a report that a member is suspect or dead.
 
         A dead report replaces all queued updates about the member. Suspicions are forwarded only until they have enough
         confirmations.
         """
         room, after = self._room, record.belief
-        if (accusation.epoch, accusation.incarnation) != (after.epoch, after.incarnation):
+        if (suspicion.epoch, suspicion.incarnation) != (after.epoch, after.incarnation):
             return
-        if accusation.dead and after.rank is Rank.DEAD and before.standing != after.standing:
+        if suspicion.dead and after.rank is Rank.DEAD and before.standing != after.standing:
             room.rumours.drop(record.node_id)
-            room.rumours.add(record.node_id, "dead", pack_suspicion(accusation))
-        elif after.rank is Rank.SUSPECT and len(after.accusers) <= room.settings.confirmations + 1:
+            room.rumours.add(record.node_id, "dead", pack_suspicion(suspicion))
+        elif after.rank is Rank.SUSPECT and len(after.reporters) <= room.settings.confirmations + 1:
             room.rumours.drop(record.node_id, "word")
-            room.rumours.add(record.node_id, accusation.accuser, pack_suspicion(accusation))
+            room.rumours.add(record.node_id, suspicion.accuser, pack_suspicion(suspicion))
 
     # --- beacons
 
@@ -187,7 +187,7 @@ class MemberTable:
 
     # --- timers
 
-    def suspicion_over(self, node_id: NodeId, now: float) -> None:
+    def on_suspicion_timeout(self, node_id: NodeId, now: float) -> None:
         """Declare a timed-out suspect dead, or wait longer while we may be isolated."""
         record = self._room.records.get(node_id)
         if record is None or record.belief.rank is not Rank.SUSPECT:
@@ -210,7 +210,7 @@ class MemberTable:
         self._room.forget(node_id)
         self._room.effects.append(Changed())
 
-    def give_time(self, by_s: float) -> None:
+    def extend_suspicion_timeouts(self, by_s: float) -> None:
         """Extend all suspicion timeouts by a period in which this node could not receive replies."""
         for record in self._room.records.values():
             if record.suspicion is not None:
@@ -229,15 +229,15 @@ class MemberTable:
         room, after = self._room, record.belief
         if after.rank is not before.rank:
             record.since = now
-            room.unaccused += (after.rank is Rank.ALIVE) - (before.rank is Rank.ALIVE)
+            room.unsuspected += (after.rank is Rank.ALIVE) - (before.rank is Rank.ALIVE)
         if after.rank is Rank.ALIVE and before.rank in (Rank.SUSPECT, Rank.DEAD) and after.epoch == before.epoch:
             record.flapped(now)
         if before.rank is Rank.ALIVE and after.rank in (Rank.SUSPECT, Rank.DEAD):
             self._fell_silent(record, now)
         if after.rank is Rank.SUSPECT:
             self._suspect(record, now)
-            if room.unaccused <= room.settings.confirmations:
-                self._hurry()
+            if room.unsuspected <= room.settings.confirmations:
+                self._shorten_suspicion_timeouts()
         else:
             record.suspicion = None
             room.timers.cancel(("suspect", record.node_id))
@@ -271,7 +271,7 @@ class MemberTable:
             )
         self._time(record)
 
-    def _hurry(self) -> None:
+    def _shorten_suspicion_timeouts(self) -> None:
         """Shorten the running suspicion timeouts when too few live members remain to confirm the suspicions."""
         for record in self._room.records.values():
             if record.suspicion is not None:
@@ -279,9 +279,9 @@ class MemberTable:
 
     def _time(self, record: Record) -> None:
         assert record.suspicion is not None  # noqa: S101 - every caller ensures that it is set
-        accusers = record.belief.accusers
-        heard_already = sum(self._is_unsuspected(node) for node in accusers)
-        deadline = record.suspicion.deadline(len(accusers), self._room.unaccused - heard_already)
+        reporters = record.belief.reporters
+        heard_already = sum(self._is_unsuspected(node) for node in reporters)
+        deadline = record.suspicion.deadline(len(reporters), self._room.unsuspected - heard_already)
         self._room.timers.set(("suspect", record.node_id), deadline)
 
     def _is_unsuspected(self, node_id: NodeId) -> bool:

@@ -61,13 +61,13 @@ class LocalAdvert:
         if self._pending is not None:
             self._take(self._pending, now)
 
-    def refute(self, incarnation: int, accuser: str, now: float) -> None:
+    def refute(self, incarnation: int, reporter: str, now: float) -> None:
         """Refute a suspicion of ``incarnation``, unless that number is implausible."""
         if not is_plausible_incarnation(incarnation, self.advert.incarnation):
             return
         self._raise(max(incarnation, self.advert.incarnation) + 1, now)
         self._room.awareness.change(1)
-        self._room.effects.append(Event("refute", self.advert.node_id, self.advert.name, {"accuser": accuser}))
+        self._room.effects.append(Event("refute", self.advert.node_id, self.advert.name, {"accuser": reporter}))
 
     def outrank(self, epoch: int, incarnation: int, now: float) -> None:
         """Publish a newer version of this node's state than the given one, so that peers discard the given one.
@@ -132,27 +132,27 @@ class Refutation:
         if (
             not settings.tell_accused
             or b.rank not in (Rank.SUSPECT, Rank.DEAD)
-            or now < record.accusation_sent_at + _NOTIFY_INTERVAL_PERIODS * settings.period_s
+            or now < record.suspicion_sent_at + _NOTIFY_INTERVAL_PERIODS * settings.period_s
         ):
             return
-        record.accusation_sent_at = now
+        record.suspicion_sent_at = now
         dead = b.rank is Rank.DEAD
-        accusation = SuspicionReport(record.node_id, b.epoch, b.incarnation, self._room.node_id, dead=dead)
+        suspicion = SuspicionReport(record.node_id, b.epoch, b.incarnation, self._room.node_id, dead=dead)
         for endpoint in record.endpoints()[:2]:
-            self._room.send(Kind.NEWS, endpoint, now, first=[pack_suspicion(accusation)], riders=False)
+            self._room.send(Kind.NEWS, endpoint, now, first=[pack_suspicion(suspicion)], riders=False)
 
-    def answer(self, accusation: SuspicionReport, source: Endpoint, now: float) -> None:
+    def answer(self, suspicion: SuspicionReport, source: Endpoint, now: float) -> None:
         """Refute a report that this node is suspect or dead, by replying with its newest signed state."""
         if self._local.left:
             return
         mine = self._local.advert
-        if accusation.epoch > mine.epoch:
+        if suspicion.epoch > mine.epoch:
             # The sender knows of another process that uses this node's identity key. Fetch that process's signed state,
             # in order to find its address and publish a newer version.
             self._room.send(Kind.PULL, source, now, wants=[mine.node_id])
             return
-        if accusation.epoch == mine.epoch and accusation.incarnation >= mine.incarnation:
-            self._local.refute(accusation.incarnation, accusation.accuser, now)
+        if suspicion.epoch == mine.epoch and suspicion.incarnation >= mine.incarnation:
+            self._local.refute(suspicion.incarnation, suspicion.accuser, now)
         self._room.send(Kind.NEWS, source, now, first=[self._room.packed_own_statement(advert=False)], riders=False)
 
     def cloned(self, source: Endpoint, now: float) -> None:

@@ -62,9 +62,9 @@ _WATCH_S: Final = 5.0  # The service checks this often for address changes and s
 _RESOLVE_INTERVAL_S: Final = 30.0
 _PUBLIC_ADDRESS_RETRY_S: Final = 1.0
 # This is both the timeout and the interval for DNS lookups of an unreachable member's public host name.
-_LOOK_UP_S: Final = 5.0
+_DNS_LOOKUP_INTERVAL_S: Final = 5.0
 # A public address must be unresponsive for this long before its fallback ports are also tried.
-_FALLBACK_S: Final = 4.0
+_FALLBACK_PORT_DELAY_S: Final = 4.0
 _SAVE_PEERS_INTERVAL_S: Final = 10.0
 # This limits the duration of one state sync or liveness check with a peer.
 _EXCHANGE_TIMEOUT_S: Final = 10.0
@@ -297,7 +297,7 @@ class GossipService:
             remembered = seeds.read_peers(options.remembered)
             self.join(remembered, via="remembered")
             self.homing = PublicAddressTracker(seeds.outside_addresses(remembered))
-            nursery.start_soon(self._find_home, self.homing, remembered)
+            nursery.start_soon(self._retry_public_addresses, self.homing, remembered)
             nursery.start_soon(self._remember, options.remembered)
         for name, channel in options.channels.items():
             channel.announce(self.addresses)
@@ -340,7 +340,7 @@ class GossipService:
                 else:
                     self._perform(self._core.receive(payload, sender, source, trio.current_time()))
                     self._links.heard(sender)
-                    self._links.leave_detours(sender, self._core.detours_to(sender))
+                    self._links.redial_preferred_address(sender, self._core.detours_to(sender))
             except BadDatagram as error:
                 self.rejected[getattr(error, "reason", "schema")] += 1
 
@@ -393,7 +393,7 @@ class GossipService:
             self.join(await literals(name), via="join")
             await trio.sleep(_RESOLVE_INTERVAL_S)
 
-    async def _find_home(self, homing: PublicAddressTracker, remembered: Sequence[Endpoint]) -> None:
+    async def _retry_public_addresses(self, homing: PublicAddressTracker, remembered: Sequence[Endpoint]) -> None:
         """Keep trying the public addresses of unreachable members. Names are resolved each time, as DNS may change."""
         tried: list[Endpoint] = []
         heard_at = trio.current_time()
@@ -402,12 +402,12 @@ class GossipService:
             sought = homing.addresses_to_dial(self._roster.directory.peers)
             found = []
             for address in sought:
-                with trio.move_on_after(_LOOK_UP_S):
+                with trio.move_on_after(_DNS_LOOKUP_INTERVAL_S):
                     found += [address] if is_literal(address.host) else await literals(address)
             is_urgent = bool(found) and homing.is_urgent(self._roster.directory.peers)
             if not is_urgent:
                 heard_at = trio.current_time()
-            if trio.current_time() - heard_at >= _FALLBACK_S:
+            if trio.current_time() - heard_at >= _FALLBACK_PORT_DELAY_S:
                 found += [Endpoint(each.host, port) for each in found for port in fallback_ports(each.port)]
             self._core.withdraw(set(tried) - {*found, *remembered}, via="remembered")
             tried = found
@@ -415,13 +415,16 @@ class GossipService:
                 self.join(found, via="remembered")
             if is_urgent:
                 self._perform(self._core.greet(found, trio.current_time()))
-            if homing.lost_home(self._roster.directory.peers) and trio.current_time() - dialled_at >= _FALLBACK_S:
+            if (
+                homing.lost_home(self._roster.directory.peers)
+                and trio.current_time() - dialled_at >= _FALLBACK_PORT_DELAY_S
+            ):
                 # Connect to every candidate port. If UDP is blocked, trying one random seed at a time could take long
                 # to find the right one.
                 dialled_at = trio.current_time()
                 self._perform([Exchange(None, (each,)) for each in found])
             has_names = not all(is_literal(address.host) for address in sought)
-            await trio.sleep(_LOOK_UP_S if has_names else _PUBLIC_ADDRESS_RETRY_S)
+            await trio.sleep(_DNS_LOOKUP_INTERVAL_S if has_names else _PUBLIC_ADDRESS_RETRY_S)
 
     async def _remember(self, path: Path) -> None:
         remembered = seeds.read_peers(path)

@@ -39,7 +39,7 @@ class Sites:
 
     def notice(self, record: Record, now: float) -> None:
         """Schedule latency measurements if this member's round-trip time or advertisement suggests that some nodes are remote."""
-        if record.seems_far or (record.advert is not None and record.advert.site) or self.own:
+        if record.seems_remote or (record.advert is not None and record.advert.site) or self.own:
             self._room.timers.set_earlier(
                 ("survey", None), now + _SURVEY_INTERVAL_PERIODS * self._room.settings.period_s
             )

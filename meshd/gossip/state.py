@@ -190,9 +190,9 @@ class BroadcastQueue:
         return [packed for _, packed, _ in chosen]
 
     def _least_transmitted(self) -> Iterator[tuple[Key, bytes, int]]:
-        for tier, rumours in enumerate(self._tiers):
-            for key in reversed(rumours):
-                yield key, rumours[key], tier
+        for tier, updates in enumerate(self._tiers):
+            for key in reversed(updates):
+                yield key, updates[key], tier
 
     def _place(self, key: Key, packed: bytes, tier: int) -> None:
         while len(self._tiers) <= tier:
@@ -348,7 +348,7 @@ class GossipState:
         # This is the local node's newest signed announcement that it is alive or has left.
         self.statement: Statement | None = None
         self.blob = b""  # This is the local node's encoded advertisement.
-        self.unaccused = 0  # This counts the peers that are alive and not suspect.
+        self.unsuspected = 0  # This counts the peers that are alive and not suspect.
         self._health: tuple[bytes, float] | None = None
         # These members have a known health sample, with the most recently updated last.
         self._fresh: OrderedDict[NodeId, None] = OrderedDict()
@@ -473,11 +473,11 @@ class GossipState:
         if self.statement is None:
             return
         free_bytes = PAYLOAD_BYTES - _HEAD_BYTES - sum(map(len, first)) - 18 * len(wants)
-        rumours = list(first)
+        updates = list(first)
         if riders:
             limit = self.settings.transmissions(self.members)
-            rumours += self.rumours.take(free_bytes - HEALTH_BYTES, limit)
-            free_bytes -= sum(map(len, rumours[len(first) :]))
+            updates += self.rumours.take(free_bytes - HEALTH_BYTES, limit)
+            free_bytes -= sum(map(len, updates[len(first) :]))
         health: list[bytes] = []
         if kind in (Kind.PING, Kind.ACK, Kind.BEAT) and (own := self.own_health(now)) is not None:
             health = [
@@ -488,7 +488,7 @@ class GossipState:
             kind,
             seq=seq,
             digest=self.statement.digest,
-            rumours=rumours,
+            rumours=updates,
             health=health,
             subject=subject,
             wants=wants,

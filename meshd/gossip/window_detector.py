@@ -25,7 +25,7 @@ class WindowDetector:
     def start(self, now: float) -> None:
         self._room.timers.set(("probe", None), now + self._room.rng.random() * self._room.settings.period_s)
 
-    def accused(self, record: Record) -> None:
+    def on_suspected(self, record: Record) -> None:
         """Do nothing, because this detector ignores other nodes' suspicions and relies only on missed heartbeats."""
 
     def abandon(self, now: float) -> None:
@@ -49,7 +49,7 @@ class WindowDetector:
     def received(self, datagram: Datagram, sender: NodeId, source: Endpoint, now: float) -> None:
         record = self._room.records.get(sender)
         if record is not None and record.belief.rank in (Rank.SUSPECT, Rank.DEAD):
-            record.belief = replace(record.belief, accusers=())
+            record.belief = replace(record.belief, reporters=())
             self._judged(record, Rank.ALIVE, now)
         if datagram.kind is Kind.PING:
             self._room.send(

@@ -42,8 +42,8 @@ def named(config: Config, store: ModelStore) -> LocalModel | None:
     if config.model is None:
         return None
     if is_hash_model(config.model):
-        rehearsal = parse_hash_model(config.model)
-        return LocalModel(rehearsal.spec, rehearsal=rehearsal)
+        synthetic_model = parse_hash_model(config.model)
+        return LocalModel(synthetic_model.spec, rehearsal=synthetic_model)
     return _stored(store.find(store.name_of(config.model)), config, store)
 
 

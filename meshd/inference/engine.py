@@ -28,12 +28,12 @@ from meshd.models.sizes.offload import DeviceShare
 from meshd.planning.node_memory import NO_RESERVE, CopyReserve
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 
-MAX_TOP: Final = 20  # At most this many alternatives (top logprobs) are returned for one token.
+MAX_TOP_LOGPROBS: Final = 20  # At most this many alternatives (top logprobs) are returned for one token.
 MAX_GRAMMAR_BYTES: Final = 512 << 10
 # A request may set a logit bias for at most this many tokens.
 MAX_BIASES: Final = 1024
 MAX_DRAFTS: Final = 8  # A draft head proposes at most this many tokens per step.
-UNREPEATABLE: Final = "gpu-"
+NONDETERMINISTIC_ARITH_PREFIX: Final = "gpu-"
 """This prefix marks the arithmetic fingerprint (``arith``) of an engine whose results are not reproducible.
 
 Such an engine's rounding depends on the batch and on where the weights are placed, so a failover is not bit-exact.
@@ -64,7 +64,7 @@ class Sampling(Struct, frozen=True, array_like=True):
     presence_penalty: _Penalty = 0.0
     frequency_penalty: _Penalty = 0.0
     repetition_penalty: Annotated[float, Meta(ge=1e-3, le=1e3)] = 1.0
-    logprobs: Annotated[int, Meta(ge=0, le=MAX_TOP)] | None = None
+    logprobs: Annotated[int, Meta(ge=0, le=MAX_TOP_LOGPROBS)] | None = None
     penalty_window: Position = 0
 
     @property
@@ -102,7 +102,7 @@ class Choice(Struct, frozen=True, array_like=True):
     argmax: TokenId
     logit: Finite
     logprob: Finite | None = None
-    top: Annotated[tuple[tuple[TokenId, Finite], ...], Meta(max_length=MAX_TOP)] = ()
+    top: Annotated[tuple[tuple[TokenId, Finite], ...], Meta(max_length=MAX_TOP_LOGPROBS)] = ()
 
 
 class Run(Packed, frozen=True):
@@ -442,7 +442,7 @@ class EngineInfo:
     # worker process.
     placement: tuple[DeviceShare, ...] = ()
 
-    def prompt_row_s(self, layers: LayerRange) -> float:
+    def prefill_s_per_token(self, layers: LayerRange) -> float:
         """Return the seconds that the prefill of one token takes in ``layers``."""
         return self.layer_ms_64 * len(layers) / 64_000
 
@@ -663,7 +663,7 @@ _FLOAT_BYTES: Final = 4
 
 def is_repeatable(arith: str) -> bool:
     """Whether an engine with the arithmetic fingerprint ``arith`` gives bit-identical results when it recomputes tokens."""
-    return not arith.startswith(UNREPEATABLE)
+    return not arith.startswith(NONDETERMINISTIC_ARITH_PREFIX)
 
 
 def max_logit_rows(vocab_size: int) -> int:

@@ -14,18 +14,18 @@ from msgspec import Meta
 from meshd.links.codec import Position
 
 # Breakpoints are rounded down to a multiple of this many tokens, which every engine's prefill block size divides.
-MARK_GRID: Final = 64
+BREAKPOINT_ALIGNMENT: Final = 64
 # A session has at most this many cache breakpoints.
-MAX_MARKS: Final = 8
+MAX_BREAKPOINTS: Final = 8
 # No cache breakpoint is placed before this position, because a shorter prefix is cheap to prefill again.
-FIRST_MARK: Final = 256
+MIN_BREAKPOINT_POSITION: Final = 256
 # A long system prompt gets this many extra breakpoints shortly before its end.
 _EXTRA_BREAKPOINTS: Final = 3
 # The extra breakpoints are at most this fraction of the system prompt's length apart, which bounds the recomputation
 # for a prompt that diverges between them.
 _BREAKPOINT_SPACING: Final = 0.028
 
-Marks = Annotated[tuple[Position, ...], Meta(max_length=MAX_MARKS)]
+Marks = Annotated[tuple[Position, ...], Meta(max_length=MAX_BREAKPOINTS)]
 """The positions of cache breakpoints, in ascending order."""
 
 
@@ -35,9 +35,9 @@ def with_marks(marks: Marks, *positions: int) -> Marks:
     If there are too many, the last existing breakpoint is dropped, because the fewest prompts can reuse it.
     """
     for position in positions:
-        mark = position - position % MARK_GRID
-        if mark >= FIRST_MARK and mark not in marks:
-            marks = tuple(sorted((*marks[: MAX_MARKS - 1], mark)))
+        mark = position - position % BREAKPOINT_ALIGNMENT
+        if mark >= MIN_BREAKPOINT_POSITION and mark not in marks:
+            marks = tuple(sorted((*marks[: MAX_BREAKPOINTS - 1], mark)))
     return marks
 
 
@@ -52,8 +52,8 @@ def system_prompt_marks(end: int) -> Marks:
     The earlier ones help because apps end their system prompts with text that changes, such as the date or the git
     status. System prompts of similar length get the same earlier breakpoints.
     """
-    step = MARK_GRID * int(_BREAKPOINT_SPACING * end / MARK_GRID)
+    step = BREAKPOINT_ALIGNMENT * int(_BREAKPOINT_SPACING * end / BREAKPOINT_ALIGNMENT)
     if not step:
         return with_marks((), end)
-    highest = (end - MARK_GRID) // step
+    highest = (end - BREAKPOINT_ALIGNMENT) // step
     return with_marks((), end, *(step * (highest - rung) for rung in range(_EXTRA_BREAKPOINTS)))

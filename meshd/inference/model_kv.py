@@ -49,7 +49,7 @@ class ModelKv:
         _, (grant,) = self._grants([KvUse(self._cost(layers))])
         return grant.kv_bytes
 
-    def takeover_bytes(self, tokens: int) -> int:
+    def failover_bytes(self, tokens: int) -> int:
         """Return the bytes that this node needs to hold a replicated KV cache of ``tokens`` tokens and resume it.
 
         A node with spares (layers that run from disk) needs KV memory for both those layers and its own. Any other node

@@ -21,11 +21,11 @@ from meshd.errors import CallerError
 from meshd.links.codec import Position, TokenId
 
 # Token ids from this value upwards stand for image embeddings.
-FIRST_PICTURE_ID: Final = 1 << 30
+FIRST_IMAGE_TOKEN_ID: Final = 1 << 30
 # An image file from a client may have at most this size.
 MAX_FILE_BYTES: Final = 32 << 20
 # An image's embeddings may take at most this many bytes, so that they fit in one message.
-MAX_PICTURE_BYTES: Final = 60 << 20
+MAX_IMAGE_BYTES: Final = 60 << 20
 # An image tile may have at most this many tokens, so that it fits in one step with the text before it.
 MAX_TILE_ROWS: Final = 2048
 # A prompt may have at most this many image tiles with special attention, because every step lists their positions.
@@ -86,7 +86,7 @@ class Picture:
         for tile in self.layout.tiles:
             hashed = hashlib.shake_128(f"{self.projector} {self.sha256} {tile.start}".encode()).digest(4 * tile.rows)
             words = struct.unpack(f"<{tile.rows}I", hashed)
-            ids[tile.start : tile.end] = (FIRST_PICTURE_ID + word % FIRST_PICTURE_ID for word in words)
+            ids[tile.start : tile.end] = (FIRST_IMAGE_TOKEN_ID + word % FIRST_IMAGE_TOKEN_ID for word in words)
         return tuple(ids)
 
 
@@ -120,7 +120,7 @@ class Tile:
 
 
 @dataclass(frozen=True, slots=True)
-class PromptPictures:
+class PromptImages:
     """All image tiles of a prompt in order, and the spans of those that need special attention handling."""
 
     tiles: tuple[Tile, ...] = ()
@@ -139,25 +139,25 @@ class PromptPictures:
         )
 
 
-async def place_pictures(
+async def place_images(
     prompt: Sequence[int], pictures: Sequence[Picture], encode: Callable[[Picture], Awaitable[bytes]]
-) -> PromptPictures:
+) -> PromptImages:
     """Locate the images ``pictures`` in the prompt, and compute the embeddings of those found by calling ``encode``."""
     ids, tiles, spans = tuple(prompt), list[Tile](), list[PictureSpan]()
-    for picture in {each.ids: each for each in pictures}.values():
-        first = picture.layout.tiles[0].start
-        near = (at - first for at, token in enumerate(ids) if token == picture.ids[first])
-        starts = [start for start in near if ids[start : start + len(picture.ids)] == picture.ids]
-        rows = memoryview(await encode(picture) if starts else b"")
-        size = len(rows) // picture.layout.rows
-        for tile in picture.layout.tiles:
+    for image in {each.ids: each for each in pictures}.values():
+        first = image.layout.tiles[0].start
+        near = (at - first for at, token in enumerate(ids) if token == image.ids[first])
+        starts = [start for start in near if ids[start : start + len(image.ids)] == image.ids]
+        rows = memoryview(await encode(image) if starts else b"")
+        size = len(rows) // image.layout.rows
+        for tile in image.layout.tiles:
             own, rows = rows[: size * tile.rows], rows[size * tile.rows :]
             tiles += [Tile(start + tile.start, tile.rows, own) for start in starts]
             if tile.columns or tile.joined:
                 spans += [structs.replace(tile, start=start + tile.start) for start in starts]
     if len(spans) > MAX_SPANS:
         raise CallerError(f"the images have {len(spans)} tiles, and at most {MAX_SPANS} are allowed", param="messages")
-    return PromptPictures(tuple(sorted(tiles, key=_start)), tuple(sorted(spans, key=_start)))
+    return PromptImages(tuple(sorted(tiles, key=_start)), tuple(sorted(spans, key=_start)))
 
 
 def _start(part: Tile | PictureSpan) -> int:

@@ -14,7 +14,7 @@ from meshd.models.storage.store import LocalModel
 from meshd.signals import Signal
 from meshd.vocabulary import (
     CAPABILITY_VERSION,
-    FIRST_SPARE,
+    FIRST_SPARE_GENERATION,
     MAX_STORED,
     LayerRange,
     Loading,
@@ -91,7 +91,7 @@ class ServedModel:
         This is either a spare, which runs from disk, or the in-memory engine. The latter may have restarted since the
         route was chosen, and so have a newer generation.
         """
-        return self.spares.get(generation) if generation >= FIRST_SPARE else self.engine
+        return self.spares.get(generation) if generation >= FIRST_SPARE_GENERATION else self.engine
 
     def engine_with(self, layers: LayerRange) -> Engine | None:
         """Return the first engine that holds all of ``layers``, preferring the in-memory one, or None."""

@@ -398,8 +398,8 @@ def _download(url: str) -> bytes:
         if isinstance(error, urllib.error.HTTPError):
             error.close()
         reason = str(getattr(error, "reason", type(error).__name__))
-        cure = "install ca-certificates and check the date" if "CERTIFICATE" in reason else _INDEX_HINT
-        raise InstallFailed(f"nothing can be fetched from {parts.hostname or url} ({reason}); {cure}") from None
+        remedy = "install ca-certificates and check the date" if "CERTIFICATE" in reason else _INDEX_HINT
+        raise InstallFailed(f"nothing can be fetched from {parts.hostname or url} ({reason}); {remedy}") from None
 
 
 # --- Python -----------------------------------------------------------------------------------------------------------
@@ -472,11 +472,11 @@ def suitable_python() -> str:
         note(f"no Python can be fetched: {error}")
     if found := _find_python(machine):
         return found
-    cure = f"run this, and then the installer again: {_python_command()}"
+    remedy = f"run this, and then the installer again: {_python_command()}"
     if apple_silicon and (for_intel := _find_python(None)):
-        note(f"{for_intel} runs under Rosetta, so meshd will be slow and have no GPU; {cure}")
+        note(f"{for_intel} runs under Rosetta, so meshd will be slow and have no GPU; {remedy}")
         return for_intel
-    raise InstallFailed(f"{lack}; {cure}")
+    raise InstallFailed(f"{lack}; {remedy}")
 
 
 def _find_python(machine: str | None) -> str | None:

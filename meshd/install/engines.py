@@ -168,16 +168,16 @@ def _install_methods(choice: str | None, sources: LlamaSources) -> list[_Install
 
 def _first_that_works(ways: list[_InstallMethod]) -> InstalledEngine:
     reasons: list[str] = []
-    hopeless_engine = ""
+    unusable_engine = ""
     for way in ways:
-        if way.engine == hopeless_engine:
+        if way.engine == unusable_engine:
             continue
         if reasons:
             note(reasons[-1])
         try:
             return _marking_unfinished(way)
         except llama.DependencyMissing as missing:
-            hopeless_engine = way.engine
+            unusable_engine = way.engine
             reasons = [str(missing)]
         except InstallFailed as failed:
             reasons.append(f"{way.lack}: {failed}")
@@ -321,7 +321,7 @@ class _LibraryInstaller:
             return self._downloads.fetch(f"{address}={sha256}", sha256, proxy=False, pin=pin)
 
         offered, machine = offer.read_untrusted(fetch(sha256).read_bytes()), archives.this_platform()
-        if misfit := offered.misfit(machine, offer.processor_features()):
+        if misfit := offered.misfit(machine, offer.cpu_features()):
             raise InstallFailed(misfit)
         if offered.version != llama.VERSION:
             raise InstallFailed(f"its bindings are {offered.version}, and this meshd needs {llama.VERSION}")

@@ -73,7 +73,7 @@ def read_untrusted(data: bytes) -> LlamaOffer:
         raise InstallFailed(f"its offer cannot be read ({error})") from None
 
 
-def processor_features(cpuinfo: Path = Path("/proc/cpuinfo")) -> set[str]:
+def cpu_features(cpuinfo: Path = Path("/proc/cpuinfo")) -> set[str]:
     """Return the CPU's instruction sets, or an empty set if the OS does not list them."""
     text = cpuinfo.read_text(encoding="utf-8", errors="replace") if cpuinfo.exists() else ""
     arm, x86 = (" ".join(re.findall(rf"(?m)^{key}\s*:(.*)", text)).split() for key in ("Features", "flags"))
@@ -87,7 +87,7 @@ def own_offer() -> dict[str, bytes | Path]:
     blocks.
     """
     folder, machine = location.library_folder(), this_platform()
-    compiled, features = folder is not None and folder == location.compiled_folder(), processor_features()
+    compiled, features = folder is not None and folder == location.compiled_folder(), cpu_features()
     unpacked = llama.unpacked() if folder == location.unpacked_folder() else None
     try:
         if folder is None or not (unpacked or (compiled and features and _size(folder) <= _MAX_COMPILED)):

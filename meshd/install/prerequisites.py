@@ -154,14 +154,14 @@ def lacking_visual_cpp(folder: Path) -> str:
     if not any(_VISUAL_CPP.encode() in path.read_bytes().lower() for path in folder.glob("*ggml-base.dll")):
         return ""
     url = _VISUAL_CPP_URL.format("arm64" if architecture() == "aarch64" else "x64")
-    cure = f"install {url}, then run `meshd install`"
+    remedy = f"install {url}, then run `meshd install`"
     runtime = system_folder() / _VISUAL_CPP
     if not runtime.exists():
-        return f"Microsoft's Visual C++ runtime is missing: {cure}"
+        return f"Microsoft's Visual C++ runtime is missing: {remedy}"
     found = _FILE_VERSION.search(runtime.read_bytes())
     if found is None:
         return ""
     minor, major = struct.unpack("<HH", found[1])
     if (major, minor) >= _OLDEST_VISUAL_CPP:
         return ""
-    return f"Microsoft's Visual C++ runtime {major}.{minor} is too old: {cure}"
+    return f"Microsoft's Visual C++ runtime {major}.{minor} is too old: {remedy}"

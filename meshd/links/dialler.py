@@ -39,7 +39,7 @@ class Connections(Protocol):
 
     def newest(self, node_id: NodeId, role: str) -> PeerLink | None: ...
 
-    def last_way(self, node_id: NodeId) -> LinkPath | None: ...
+    def last_path(self, node_id: NodeId) -> LinkPath | None: ...
 
     def adopt(self, guest: EstablishedConnection, circuit: Circuit | None = None) -> PeerLink: ...
 
@@ -210,7 +210,7 @@ class Dialler:
         return attempts
 
     def _main_attempts(self, node_id: NodeId, direct: Sequence[_Attempt], dial: _Dial) -> Iterator[_Attempt]:
-        last = self._pool.last_way(node_id)
+        last = self._pool.last_path(node_id)
         if last is not None and last.gateway is not None:
             yield from self._through(self._gateways(node_id), node_id, MAIN)
             yield from direct

@@ -229,7 +229,7 @@ class PeerLink:
             self._reason = reason
             self._scope.cancel()
 
-    def give_way(self) -> None:
+    def close_as_replaced(self) -> None:
         """Close the link as `REPLACED`, with a best-effort notification to the peer."""
         self._goaway = REPLACED
         self.mux.goaway(REPLACED)

@@ -47,7 +47,7 @@ from meshd.links.interface import Message
 # HEAD or END. Part of a message's credit is returned immediately, and the rest when the message is read. Memory for a
 # body is allocated as data arrives, never from its declared size.
 
-HELD_BYTES: Final = STREAM_WINDOW_BYTES // 4
+MAX_WITHHELD_CREDIT_BYTES: Final = STREAM_WINDOW_BYTES // 4
 """A received message that has not been read yet occupies at most this much of the stream's flow-control window.
 
 Credit that has yet to be returned to the sender takes less than half of the window. At least a quarter therefore stays
@@ -99,7 +99,7 @@ class Assembler:
                 raise BadFrame("more DATA than the message declared")
             self._parts.append(frame.payload)
             self._missing_bytes -= len(frame.payload)
-            surplus = max(0, self._held_bytes + cost - HELD_BYTES)
+            surplus = max(0, self._held_bytes + cost - MAX_WITHHELD_CREDIT_BYTES)
             self._held_bytes += cost - surplus
         return surplus, None if self._missing_bytes else self._complete(self._open)
 

@@ -115,7 +115,7 @@ class LinkPool:
         self._on_lost = on_lost
         self._links: dict[NodeId, dict[str, list[PeerLink]]] = {}
         # This records the latest path to each peer, even after its link is lost. The oldest entry comes first.
-        self._last_ways: dict[NodeId, LinkPath] = {}
+        self._last_paths: dict[NodeId, LinkPath] = {}
         self._nursery: trio.Nursery | None = None
         self._closing = False
         self._waiting, self._streams = trio.open_memory_channel[PeerStream](self._settings.max_waiting_streams)
@@ -182,11 +182,11 @@ class LinkPool:
             return
         self._dialler.heard(node_id)
         link = self.live(node_id)
-        was_dialled = self._last_ways.get(node_id, LinkPath()).dialled is not None
+        was_dialled = self._last_paths.get(node_id, LinkPath()).dialled is not None
         if was_dialled if link is None else link.stuck(trio.current_time()):
             self._dialler.dial_soon(node_id)
 
-    def leave_detours(self, node_id: NodeId, detours: Sequence[Endpoint]) -> None:
+    def redial_preferred_address(self, node_id: NodeId, detours: Sequence[Endpoint]) -> None:
         """Dial a node's preferred address to replace connections that use a less direct address in `detours`.
 
         This is tried once per connection, and does not affect open streams.
@@ -262,9 +262,9 @@ class LinkPool:
         links = [link for link in pair[MAIN] if link.way.gateway is None] if role == DIRECT else pair[role]
         return next((link for link in reversed(links) if link.usable), None)
 
-    def last_way(self, node_id: NodeId) -> LinkPath | None:
+    def last_path(self, node_id: NodeId) -> LinkPath | None:
         """Return the network path of a node's latest main link, even if that link has been lost."""
-        return self._last_ways.get(node_id)
+        return self._last_paths.get(node_id)
 
     def running(self) -> trio.Nursery:
         """Return the pool's nursery. Raises LinkLost when the pool is stopping."""
@@ -286,7 +286,7 @@ class LinkPool:
         links.append(link)
         self._record_key(guest)
         if len(links) > self._settings.max_per_pair:
-            min(links[:-1], key=lambda other: other.streams).give_way()
+            min(links[:-1], key=lambda other: other.streams).close_as_replaced()
         self._dialler.adopted(link, guest.role)
         nursery.start_soon(self._serve, link, guest.role)
         if circuit is not None:
@@ -409,16 +409,16 @@ class LinkPool:
 
     def _note_way(self, node_id: NodeId) -> None:
         if (link := self.live(node_id)) is not None:
-            self._last_ways.pop(node_id, None)
-            self._last_ways[node_id] = link.way
-            if len(self._last_ways) > MAX_NODES:
-                del self._last_ways[next(iter(self._last_ways))]
+            self._last_paths.pop(node_id, None)
+            self._last_paths[node_id] = link.way
+            if len(self._last_paths) > MAX_NODES:
+                del self._last_paths[next(iter(self._last_paths))]
         self.changed.emit()
 
     def _is_lost(self, node_id: NodeId) -> bool:
         """Return whether a previously connected node now has no responsive main link."""
         link = self.live(node_id)
-        return node_id in self._last_ways and (link is None or link.stuck(trio.current_time()))
+        return node_id in self._last_paths and (link is None or link.stuck(trio.current_time()))
 
     def _close_stuck(self, pair: dict[str, list[PeerLink]], *, dropped_out: bool) -> None:
         """Close stalled connections, on which TCP may not retransmit for seconds. Callers retry on the new connection."""
@@ -427,7 +427,7 @@ class LinkPool:
         for link in (*pair[MAIN], *pair[BULK]):
             is_silent = now - link.last_heard > self._settings.timing.watched_stuck_s
             if link.stuck(now) or (dropped_out and is_silent):
-                link.give_way()
+                link.close_as_replaced()
 
     async def _serve(self, link: PeerLink, role: str) -> None:
         try:

@@ -55,7 +55,7 @@ class PeerStream:
     __slots__ = (
         "_accepted",
         "_arrived",
-        "_deaf",
+        "_discards_incoming",
         "_ended",
         "_error",
         "_first",
@@ -74,7 +74,7 @@ class PeerStream:
         self._accepted = first is not None
         self._inbox: deque[Inbound] = deque()
         self._arrived = trio.lowlevel.ParkingLot()
-        self._deaf = False
+        self._discards_incoming = False
         self._error: MeshdError | None = None
         self._ended = False
         self._sent_end = False
@@ -161,7 +161,7 @@ class PeerStream:
                 await self._arrived.park()
         finally:
             self._take = None
-            self._read_no_more()
+            self._discard_incoming()
             self._link.flush()
 
     async def end(self) -> None:
@@ -197,7 +197,7 @@ class PeerStream:
         is_download = self._sent_end and not self._accepted
         if is_download:
             self._keep_pace(len(inbound.message.body))
-        if self._error is not None or self._deaf:
+        if self._error is not None or self._discards_incoming:
             self._link.mux.consumed(self.id, inbound)
         elif self._take is not None:
             self._take(self._read(inbound))
@@ -225,9 +225,9 @@ class PeerStream:
             self._pace.note(size_bytes, now, self._link.least_rtt_s or 0.0)
             self._link.mux.limit(self.id, self._pace.limit_bytes)
 
-    def _read_no_more(self) -> None:
+    def _discard_incoming(self) -> None:
         """Discard unread and future messages, but return their credit so that the peer can still finish the stream."""
-        self._deaf = True
+        self._discards_incoming = True
         for inbound in (*self._inbox, *([self._first] if self._first else ())):
             self._link.mux.consumed(self.id, inbound)
         self._inbox.clear()
@@ -235,7 +235,7 @@ class PeerStream:
 
     def _leave(self) -> None:
         """Abandon the stream; queued data is still sent."""
-        self._read_no_more()
+        self._discard_incoming()
         if self._error is not None:
             self._error.__traceback__ = None  # The traceback would keep this stream and its outgoing data in memory.
         self.break_off(StreamCancelled("this side left the stream"))

@@ -150,7 +150,7 @@ def row_of(name: str) -> CatalogEntry | None:
     return with_quantisation(name)[0] or max(fitting, key=lambda row: len(row.title), default=None)
 
 
-def sibling_of(name: str) -> CatalogEntry | None:
+def draft_model_of(name: str) -> CatalogEntry | None:
     """Return the small model of the same family that can be a draft model for the stored model ``name``."""
     large = row_of(name)
     return listed(large.draft) if large else None
@@ -162,14 +162,14 @@ def head_repository(name: str) -> str:
     return row.head if row else ""
 
 
-def helps_on_shared_processor(name: str, kernels: str) -> bool:
+def helps_on_shared_cpu(name: str, kernels: str) -> bool:
     """Return whether the catalog's draft model speeds up the model ``name`` when both share a processor.
 
     ``kernels`` is the engine's name for the kernels in use. Only meshd's own kernels verify several draft tokens at the
     cost of one. MoE models do not benefit, because each token activates different experts.
     """
     large = row_of(name)
-    small = sibling_of(name)
+    small = draft_model_of(name)
     if large is None or small is None or kernels in ("", "library"):
         return False
     has_experts = re.search(r"-a\d+b$", large.name) is not None

@@ -63,7 +63,7 @@ def suppress_corruption_errors() -> Iterator[None]:
             raise
 
 
-def forget_cached(path: Path, start: int = 0, length: int = 0) -> None:
+def drop_page_cache(path: Path, start: int = 0, length: int = 0) -> None:
     """Drop a file range from the page cache where supported, so the next read hits the disk. Mapped pages remain."""
     if sys.platform == "linux":
         with contextlib.suppress(OSError), path.open("rb") as file:

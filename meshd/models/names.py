@@ -176,7 +176,7 @@ def is_imported(name: str) -> bool:
     return name.partition("@")[0] != BUILT_IN and is_short_name(name)
 
 
-def is_outranked(name: str, in_use: Collection[str]) -> bool:
+def is_name_shadowed(name: str, in_use: Collection[str]) -> bool:
     """Return whether a locally imported model's short name already refers to a different model in the cluster.
 
     ``in_use`` lists the cluster's model names.

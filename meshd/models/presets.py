@@ -119,11 +119,11 @@ def set_preset(store: ModelStore, name: str, files: str, preset: Preset) -> bool
         return False
     seen = max((record.stamp for record in records), default=0)
     stamp = min(max(seen + 1, time.time_ns() // 1000), _MAX_STAMP)
-    keep_presets(store, [PresetRecord(name, files, stamp, preset)])
+    save_presets(store, [PresetRecord(name, files, stamp, preset)])
     return True
 
 
-def keep_presets(store: ModelStore, records: Iterable[PresetRecord]) -> None:
+def save_presets(store: ModelStore, records: Iterable[PresetRecord]) -> None:
     """Save preset records in the store, and drop the records of deleted models. Raises StateError or StoreFull."""
     store.folder.make()
     draft = temporary_path_for(store.root / _FILE)

@@ -116,8 +116,8 @@ class JoinCheck:
     def _silence(self) -> str:
         where = ", ".join(map(str, self._endpoints))
         reasons = "; ".join(error.message for error in self._failures)
-        names_cure = any(isinstance(error, ClosedWithoutKey | NoPlainLink) for error in self._failures)
-        if names_cure:
+        names_remedy = any(isinstance(error, ClosedWithoutKey | NoPlainLink) for error in self._failures)
+        if names_remedy:
             return f"no node answered at {where} (--join); still trying: {reasons}"
         return (  # The hint mentions the mesh key, because a node with a different key does not respond at all.
             f"no node answered at {where} (--join); still trying{reasons and ': '}{reasons}. Is a node there, is its mesh port"

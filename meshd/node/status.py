@@ -412,8 +412,8 @@ def _context_warnings(host: ModelHost) -> list[str]:
         return []
     if (held := host.chain.context_length(spec)) >= spec.context:
         return []
-    cure = "add a device with `meshd invite`, or raise --capacity-mb or --kv-reserve"
-    return [f"the room holds only {held} tokens of context for {spec.name}, but --context asks for {asked}: {cure}"]
+    remedy = "add a device with `meshd invite`, or raise --capacity-mb or --kv-reserve"
+    return [f"the room holds only {held} tokens of context for {spec.name}, but --context asks for {asked}: {remedy}"]
 
 
 def with_work(health: Health, engines: Iterable[Engine], in_flight: int) -> Health:

@@ -30,7 +30,7 @@ from itertools import chain, pairwise
 from typing import Final
 
 from meshd.planning.capacity import capacity_for, sane_mb, weight_budget
-from meshd.planning.fast_cuts import FastCut, fast_cuts
+from meshd.planning.fast_cuts import TimedPartition, fast_cuts
 from meshd.planning.footprint import Sizes
 from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
@@ -157,7 +157,7 @@ def _default_assignment(spec: ModelSpec, devices: Sequence[RoomDevice], settings
         for level in range(settings.target_replicas):
             rest = _fill(room, rest, level, generous=True)
         for device in rest:
-            _strengthen(room, device)
+            _assign_leftover(room, device)
 
     return _most_replicated(spec, devices, settings, cut)
 
@@ -213,7 +213,7 @@ def _search(spec: ModelSpec, devices: tuple[RoomDevice, ...], settings: Election
     with_lanes = [replace(d, layers=spec.whole) if d.layers is None and usual.is_lane(d) else d for d in devices]
 
     @cache
-    def cuts(tokens: int) -> list[FastCut]:
+    def cuts(tokens: int) -> list[TimedPartition]:
         reach = partial(usual.reach, limit=spec.num_layers, tokens=tokens)
         return fast_cuts(usual.sizes, with_lanes, reach)[:_MAX_PARTITIONS_EVALUATED]
 
@@ -390,7 +390,7 @@ def _fill(room: _Assignment, free: list[RoomDevice], level: int, *, generous: bo
             break
         team = _team(room, free, run)
         if generous and team and level == 0 and len(run) == room.sizes.num_layers:
-            team = _reinforced(room, free, team, run)
+            team = _with_extra_devices(room, free, team, run)
         for device, layers in _divide(room, team, run):
             room.take(device, layers, why)
         free = [d for d in free if d.node_id not in room.decisions]
@@ -447,7 +447,7 @@ def _in_stage_order(devices: Sequence[RoomDevice]) -> list[RoomDevice]:
     return [*chain(*others), *reversed(last)]
 
 
-def _reinforced(
+def _with_extra_devices(
     room: _Assignment, free: Sequence[RoomDevice], team: list[RoomDevice], run: LayerRange
 ) -> list[RoomDevice]:
     """Return ``team`` with unassigned devices added, if they lengthen the context by more than `settings.margin`.
@@ -577,7 +577,7 @@ def _windows(room: _Assignment, device: RoomDevice, runs: Iterable[LayerRange], 
     return set(filter(room.sizes.allows, windows))
 
 
-def _strengthen(room: _Assignment, device: RoomDevice) -> None:
+def _assign_leftover(room: _Assignment, device: RoomDevice) -> None:
     """Assign a leftover device to the slowest layers, once all layers have their target of replicas."""
     slowest = min(room.passes)
     whole = LayerRange(0, room.sizes.num_layers)

@@ -82,7 +82,7 @@ def has_current_entry(directory: Directory, digest: str) -> bool:
     return any(offer.digest == digest and offer.capability_version >= CAPABILITY_VERSION for offer in offers)
 
 
-def can_answer_alone(directory: Directory, digest: str) -> bool:
+def can_serve_alone(directory: Directory, digest: str) -> bool:
     """Whether this node has the tokenizer and all layers of a model. An empty ``digest`` means its first model."""
     if directory.me is None:
         return False

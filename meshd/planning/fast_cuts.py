@@ -26,7 +26,7 @@ _MAX_PERMUTED_DEVICES: Final = 5
 _MAX_DEVICES: Final = 12
 
 
-class FastCut(NamedTuple):
+class TimedPartition(NamedTuple):
     """A candidate partition: its estimated per-token latency, and its new ranges as (node, start, end)."""
 
     time_us: int
@@ -35,17 +35,17 @@ class FastCut(NamedTuple):
 
 Reach = Callable[[RoomDevice, int], int]
 """A function that returns the largest end of a range that a device can hold from a given start layer."""
-_Reached = dict[int, FastCut]  # This maps each layer to the fastest partial route that reaches it.
+_Reached = dict[int, TimedPartition]  # This maps each layer to the fastest partial route that reaches it.
 # This maps a stage's start layer to its possible end layers, each with the time per token in microseconds.
 _Steps = dict[int, list[tuple[int, int]]]
 
 
-def fast_cuts(sizes: Sizes, devices: Sequence[RoomDevice], reach: Reach) -> list[FastCut]:
+def fast_cuts(sizes: Sizes, devices: Sequence[RoomDevice], reach: Reach) -> list[TimedPartition]:
     """Return the best partition of the layers for each searched subset of unassigned devices, sorted fastest first."""
     free = sorted((device for device in devices if device.layers is None), key=_fastest_first)
     hops = fastest_hops(sizes.spec, devices)
     ordered = [(device.node_id, _steps(sizes, device, reach)) for device in free[:_MAX_PERMUTED_DEVICES]]
-    begun = _through({0: FastCut(0, ())}, hops)
+    begun = _through({0: TimedPartition(0, ())}, hops)
     for device in free[_MAX_PERMUTED_DEVICES:_MAX_DEVICES]:
         _extend(begun, dict(begun), device.node_id, _steps(sizes, device, reach))
         _through(begun, hops)
@@ -70,7 +70,7 @@ def _extend(reached: _Reached, before: _Reached, node: NodeId, steps: _Steps) ->
         for end, step_us in steps.get(start, ()):
             time_us = way.time_us + step_us
             if end not in reached or time_us < reached[end].time_us:
-                reached[end] = FastCut(time_us, (*way.ranges, (node, start, end)))
+                reached[end] = TimedPartition(time_us, (*way.ranges, (node, start, end)))
 
 
 def _through(reached: _Reached, hops: Sequence[TimedHop]) -> _Reached:
@@ -80,7 +80,7 @@ def _through(reached: _Reached, hops: Sequence[TimedHop]) -> _Reached:
             continue
         time_us = way.time_us + hop.time_us
         if hop.layers.end not in reached or time_us < reached[hop.layers.end].time_us:
-            reached[hop.layers.end] = FastCut(time_us, way.ranges)
+            reached[hop.layers.end] = TimedPartition(time_us, way.ranges)
     return reached
 
 

@@ -149,7 +149,7 @@ def check_fit(spec: ModelSpec, layers: LayerRange, capacity_mb: float, settings:
         )
 
 
-def uncut_note(spec: ModelSpec, stride: Stride) -> str:
+def unshardable_note(spec: ModelSpec, stride: Stride) -> str:
     """Return a note for users if the model cannot be split across devices, else ""."""
     if spec.num_layers <= 1 or spec.boundaries(stride)[1:-1]:
         return ""
@@ -158,7 +158,7 @@ def uncut_note(spec: ModelSpec, stride: Stride) -> str:
 
 def cut_note(spec: ModelSpec, stride: Stride) -> str:
     """Return a note for users if the model, or a group of its layers, must stay on one device, else ""."""
-    return uncut_note(spec, stride) or _tied_note(spec, stride)
+    return unshardable_note(spec, stride) or _tied_note(spec, stride)
 
 
 def _tied_note(spec: ModelSpec, stride: Stride) -> str:

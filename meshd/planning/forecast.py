@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final
 
 from meshd.models.sizes.kv_budget import tokens_held
-from meshd.models.sizes.offload import DeviceShare, shares_of, undivided_shares
+from meshd.models.sizes.offload import DeviceShare, shares_of, single_device_placement
 from meshd.planning import planner
 from meshd.planning.assign import Decision, context_of, order, too_small, with_decisions
 from meshd.planning.capacity import capacity_for
@@ -158,7 +158,7 @@ def plan_models(wanted: Sequence[tuple[Room, Footprint]], *, without: int | None
         layout = replace(layout.fixing([nodes[without]]), parts=left)
     plans = []
     for footprint, model in zip(footprints, models, strict=True):
-        covered = planner.if_asked(layout, model, settings)
+        covered = planner.layout_if_requested(layout, model, settings)
         replicas = model.replicas(layout.parts)
         state = "loaded" if replicas else "idle" if covered else "too large"
         layers = dict(sorted((nodes.index(part.node), part.layers) for part in layout.movable(model)))
@@ -203,7 +203,7 @@ def _draft_bytes(draft: Footprint, large: ModelSpec, grants: MemoryGrants) -> in
 
 def _placement(spec: ModelSpec, device: RoomDevice, held: LayerRange) -> tuple[DeviceShare, ...]:
     if not device.gpus:
-        return undivided_shares("", spec, held)
+        return single_device_placement("", spec, held)
     names = [gpu_name(index) for index in range(len(device.gpus))]
     return shares_of(names, held, *placed(spec, device.gpus, held), spec.embed_bytes if held.start == 0 else 0)
 

@@ -106,7 +106,7 @@ def kv_shares(
     return [share + left * need // max(sum(needs), 1) for share, need in zip(shares, needs, strict=True)]
 
 
-def released_tokens(spec: ModelSpec, layers: LayerRange, capacity_mb: int, models: int) -> int:
+def legacy_context_limit(spec: ModelSpec, layers: LayerRange, capacity_mb: int, models: int) -> int:
     """Estimate the maximum context length of a peer whose meshd version is too old to advertise it.
 
     Such a peer uses 20% of its capacity as KV cache, divided evenly among its ``models``.
@@ -311,7 +311,7 @@ class GpuLedger:
         parts = (replace(gpu, size_mb=self._part_mb(gpu, spec, layers)) for gpu in gpus)
         granted = tuple(part for part in parts if part.size_mb > 0)
         self._granted[owner] = {gpu.name: gpu.size_mb for gpu in granted}
-        self._occupied[owner] = {gpu.name: _standing_mb(gpu, spec, layers) for gpu in granted}
+        self._occupied[owner] = {gpu.name: _baseline_gpu_mb(gpu, spec, layers) for gpu in granted}
         return granted
 
     def _part_mb(self, gpu: GpuLimit, spec: ModelSpec, layers: LayerRange) -> int:
@@ -340,7 +340,7 @@ def _needed_mb(spec: ModelSpec, layers: LayerRange, tokens: int) -> int:
     return (spec.weight_bytes(layers) + kv_bytes_for(spec, layers, tokens)) // MB + WORKING_MB
 
 
-def _standing_mb(gpu: GpuLimit, spec: ModelSpec, layers: LayerRange) -> int:
+def _baseline_gpu_mb(gpu: GpuLimit, spec: ModelSpec, layers: LayerRange) -> int:
     """Return the MB that layers use on a GPU, including the KV cache that their engine always reserves."""
     kv_a_token = kv_bytes_for(spec, layers, spec.context) // max(spec.context, 1)
     tokens = reserved_kv_tokens(kv_a_token, spec.context, gpu.size_mb * MB)

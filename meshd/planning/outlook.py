@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from meshd.planning.layout import EMPTY, Layout
-from meshd.planning.planner import context_in, if_asked, plan
+from meshd.planning.planner import context_in, layout_if_requested, plan
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import LayerRange, NodeId
 
@@ -54,7 +54,7 @@ class Outlook:
         self.contexts = {
             model.digest: context_in(covered, model, settings)
             for model in seen.models
-            if (covered := if_asked(seen, model, settings)) is not None
+            if (covered := layout_if_requested(seen, model, settings)) is not None
         }
         self.idle = frozenset(
             m.digest for m in seen.models if m.nodes and m.digest in self.contexts and not m.is_placed(self.goal.parts)

@@ -55,10 +55,10 @@ def plan(layout: Layout, settings: ElectionSettings) -> Layout:
             layout = _recut(layout, model, {*layout.movable(model), *(layout.parts - before.parts)}, settings)
     covered = [model for model in wanted if model.replicas(layout.parts)]
     goal = _strengthen(_replicate(layout, covered, settings), covered, settings)
-    return _widen_default(goal, layout, covered, settings)
+    return _extend_default_context(goal, layout, covered, settings)
 
 
-def if_asked(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout | None:
+def layout_if_requested(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout | None:
     """Return the layout after a request has loaded the model, evicting others as needed; None if it cannot fit."""
     if model.replicas(layout.parts):
         return layout
@@ -144,22 +144,26 @@ def _recut(layout: Layout, model: PlannedModel, parts: Collection[ModelPart], se
     This corrects the greedy choices of devices that joined one at a time.
     """
     rest = layout.changed(without=parts)
-    if not model.replicas(layout.parts) or model.replicas(rest.parts) or not (anew := _filled(rest, model, settings)):
+    if (
+        not model.replicas(layout.parts)
+        or model.replicas(rest.parts)
+        or not (replanned := _filled(rest, model, settings))
+    ):
         return layout
-    return _better(anew, layout, model, settings)
+    return _better(replanned, layout, model, settings)
 
 
-def _better(anew: Layout, usual: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout:
-    """Return the layout ``anew`` if it is better than ``usual`` by `settings.margin`, and otherwise ``usual``.
+def _better(replanned: Layout, usual: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout:
+    """Return the layout ``replanned`` if it is better than ``usual`` by `settings.margin`, and otherwise ``usual``.
 
     A layout is better if it has a longer context, or if it is faster and its context is still long enough.
     """
-    is_faster = 0 < _token_us(anew, model) * (1.0 + settings.margin) < _token_us(usual, model)
+    is_faster = 0 < _token_us(replanned, model) * (1.0 + settings.margin) < _token_us(usual, model)
     if is_faster and model.footprint is not None:
         enough = min(context_in(usual, model, settings), ample_context(model.footprint.spec))
-        if context_in(anew, model, settings) >= enough:
-            return anew
-    return _longer(anew, usual, model, settings)
+        if context_in(replanned, model, settings) >= enough:
+            return replanned
+    return _longer(replanned, usual, model, settings)
 
 
 def _token_us(layout: Layout, model: PlannedModel) -> int:
@@ -171,10 +175,10 @@ def _token_us(layout: Layout, model: PlannedModel) -> int:
     return token_us(model.footprint.spec, devices)
 
 
-def _longer(anew: Layout, usual: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout:
-    """Return the layout ``anew`` if it lengthens the model's context by `settings.margin`, and otherwise ``usual``."""
-    gains = context_in(anew, model, settings) > context_in(usual, model, settings) * (1.0 + settings.margin)
-    return anew if gains else usual
+def _longer(replanned: Layout, usual: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout:
+    """Return the layout ``replanned`` if it lengthens the model's context by `settings.margin`, and otherwise ``usual``."""
+    gains = context_in(replanned, model, settings) > context_in(usual, model, settings) * (1.0 + settings.margin)
+    return replanned if gains else usual
 
 
 def _yields(other: PlannedModel, model: PlannedModel) -> bool:
@@ -231,7 +235,9 @@ def _strengthen(layout: Layout, covered: Collection[PlannedModel], settings: Ele
     return layout
 
 
-def _widen_default(goal: Layout, before: Layout, covered: Iterable[PlannedModel], settings: ElectionSettings) -> Layout:
+def _extend_default_context(
+    goal: Layout, before: Layout, covered: Iterable[PlannedModel], settings: ElectionSettings
+) -> Layout:
     """Lengthen the default model's context by evicting other models' surplus replicas from its nodes.
 
     Nothing is evicted unless the gain exceeds `settings.margin`.
@@ -357,8 +363,8 @@ def _filled(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> 
         one_replica(footprint.spec, devices, cutting, generous=generous),
         as_before(footprint.spec, devices, cutting, model.stored, model.resuming),
     )
-    anew, stored = (_adding(layout, model, footprint, decisions) if decisions else None for decisions in cuts)
-    return _better(anew, stored, model, settings) if anew and stored else anew or stored
+    replanned, stored = (_adding(layout, model, footprint, decisions) if decisions else None for decisions in cuts)
+    return _better(replanned, stored, model, settings) if replanned and stored else replanned or stored
 
 
 def _devices(

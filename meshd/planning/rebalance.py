@@ -185,7 +185,7 @@ class _View:
         if not self.fits(new):
             return None
         why = self._why(new, cooled=cooled)
-        if not why or (why != "gap" and self._slows_answers(new)):
+        if not why or (why != "gap" and self._increases_latency(new)):
             return None
         return Move(new, why, _difference(self.old, new), self._beside(new))
 
@@ -194,7 +194,7 @@ class _View:
         """The current microseconds per token, or 0 if bandwidth is ignored or layers are missing."""
         return token_us(self.sizes.spec, self.devices) if speeds_matter(self.devices) else 0
 
-    def _slows_answers(self, new: LayerRange) -> bool:
+    def _increases_latency(self, new: LayerRange) -> bool:
         """Return whether moving to ``new`` would slow down the fastest route without raising the lowest replica count.
 
         If the range grows, the adjacent nodes are assumed to have dropped the overlapping layers already.

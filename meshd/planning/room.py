@@ -152,7 +152,7 @@ class Room:
         devices = (replace(d, disk_mb=None) if nodes is None or d.node_id in nodes else d for d in self.devices)
         return replace(self, devices=tuple(devices))
 
-    def as_it_limits(self, model: Footprint) -> Room:
+    def with_binding_disk_limits(self, model: Footprint) -> Room:
         """Return a copy of the room without the disk limits that are large enough for all of ``model``.
 
         Such limits change constantly but never affect the plan.

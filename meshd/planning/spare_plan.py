@@ -112,7 +112,7 @@ def plan_spares(sizes: Sizes, nodes: Sequence[SpareNode], *, fill_gaps: bool = F
     return plan
 
 
-def unspared(
+def layers_without_spare(
     sizes: Sizes, nodes: Sequence[SpareNode], plan: Mapping[NodeId, Sequence[LayerRange]], keeper: NodeId
 ) -> list[LayerRange]:
     """Return the layers that have no on-disk fallback (spare) in ``plan``, although ``keeper`` could usefully keep one."""

@@ -80,7 +80,7 @@ def judge(room: Room, model: Footprint | Estimate) -> Fits | TooLarge:
     """Return whether a model fits the room once all other models are evicted. `FitsFromDisk` is a kind of `TooLarge`."""
     if isinstance(model, Estimate):
         return _by_size(room, model)
-    return _by_plan(room.as_it_limits(model), model)
+    return _by_plan(room.with_binding_disk_limits(model), model)
 
 
 # The result is cached, because this runs on every poll of the model list and for every word typed into a search.

@@ -236,7 +236,7 @@ class ListedFacts:
 
 def judge_listed(model: ListedFacts) -> ModelStatus:
     """Return a model's room-wide state, based first on its coverage and then on the nodes' reports."""
-    codes = {trouble.code for trouble in model.troubles}
+    codes = {problem.code for problem in model.troubles}
     if model.answers:
         return ModelStatus(ModelState.READY)
     is_under_way = model.awaited if model.idle else model.arrives

@@ -60,7 +60,7 @@ class Gpu:
         return f"{self.name} ({self.model})" if self.model else self.name
 
 
-def processor_features(root: Path = _ROOT) -> frozenset[str]:
+def cpu_features(root: Path = _ROOT) -> frozenset[str]:
     """Return the CPU's feature flags on Linux (``avx2``, ``asimddp``), or an empty set on other systems."""
     lines = (line.partition(":") for line in _read(root / "proc/cpuinfo").splitlines())
     return frozenset(next((value.split() for key, _, value in lines if key.strip() in ("flags", "Features")), ()))

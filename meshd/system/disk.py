@@ -27,7 +27,7 @@ _SECTOR: Final = 4096  # Direct I/O requires the offset, length and buffer addre
 # A disk speed measurement performs at most this many reads.
 _SAMPLE_READS: Final = 64
 # A disk speed measurement stops after this many seconds.
-_SAMPLE_S: Final = 0.5
+_SAMPLE_TIME_LIMIT_S: Final = 0.5
 # The temporary file for a speed measurement has this many blocks of `READ_BYTES`.
 _SAMPLE_FILE_BLOCKS: Final = 16
 # This flag makes msync(2) drop cached pages.
@@ -187,7 +187,7 @@ def read_speed(files: Sequence[Path]) -> float:
         size = 0
         for path, start in sample[first::READERS]:
             size += len(reader.read(path, start, READ_BYTES))
-            if time.perf_counter() - began > _SAMPLE_S:
+            if time.perf_counter() - began > _SAMPLE_TIME_LIMIT_S:
                 break
         return size
 

@@ -29,7 +29,7 @@ FILE: Final = "workers.json"
 WAIT_S: Final = 15.0  # A pre-launched worker that is not requested within this time is terminated.
 # Steps that can hang on a slow disk, such as listing a worker's files or reaping a killed worker, time out after this
 # long.
-_DISK_S: Final = 1.0
+_DISK_TIMEOUT_S: Final = 1.0
 # Worker sockets get buffers of this size on macOS. It is roughly the default size on Linux.
 _SOCKET_BYTES: Final = 256 << 10
 
@@ -53,13 +53,13 @@ class LaunchedChild(NamedTuple):
     async def end(self) -> None:
         self.sock.close()
         self.process.kill()
-        with trio.move_on_after(_DISK_S, shield=True):
+        with trio.move_on_after(_DISK_TIMEOUT_S, shield=True):
             if self.process.stderr is not None:
                 await self.process.stderr.aclose()
             await self.process.wait()
 
 
-class HeadStart:
+class PrelaunchPool:
     """A pool of pre-launched child processes. It is empty and records nothing until `begin` is called."""
 
     def __init__(self) -> None:
@@ -133,7 +133,7 @@ class HeadStart:
                 await trio.to_thread.run_sync(write_whole, self._file, msgspec.json.encode([*self._noted.values()]))
 
 
-HEAD_START: Final = HeadStart()
+HEAD_START: Final = PrelaunchPool()
 """The process-wide pool of pre-launched children."""
 
 
@@ -144,7 +144,7 @@ async def _stamps(command: ChildCommand) -> _Stamps | None:
         found = {file: file.stat() for folder in command.arguments for file in Path(folder).iterdir()}
         return {file: (status.st_ino, status.st_size, status.st_ctime_ns) for file, status in found.items()}
 
-    with suppress(OSError), trio.move_on_after(_DISK_S):
+    with suppress(OSError), trio.move_on_after(_DISK_TIMEOUT_S):
         return await trio.to_thread.run_sync(read, abandon_on_cancel=True)
     return None
 

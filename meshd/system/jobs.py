@@ -91,7 +91,9 @@ async def _read_all(pipe: trio.abc.ReceiveStream, output: bytearray) -> None:
             output += chunk
 
 
-async def _read_lines(pipe: trio.abc.ReceiveStream, said: bytearray, on_line: Callable[[JobLine], None] | None) -> None:
+async def _read_lines(
+    pipe: trio.abc.ReceiveStream, output: bytearray, on_line: Callable[[JobLine], None] | None
+) -> None:
     def tell(data: bytes) -> None:
         for line in data.decode(errors="replace").splitlines():
             if on_line is not None and line.strip():
@@ -100,8 +102,8 @@ async def _read_lines(pipe: trio.abc.ReceiveStream, said: bytearray, on_line: Ca
     unfinished = b""
     async with pipe:
         async for chunk in pipe:
-            said += chunk
-            del said[:-_KEPT_BYTES]
+            output += chunk
+            del output[:-_KEPT_BYTES]
             finished, _, unfinished = (unfinished[-_KEPT_BYTES:] + chunk).rpartition(b"\n")
             tell(finished)
     tell(unfinished)

@@ -72,8 +72,8 @@ class Child:
         if code < 0:
             name = signal.strsignal(-code) or f"signal {-code}"
             hint = " (out of memory?)" if code == -_SIGKILL else ""
-            said = f": {self._last[-1]}" if self._last else ""
-            return f"ended by a signal: {name}{hint}{said}"
+            output = f": {self._last[-1]}" if self._last else ""
+            return f"ended by a signal: {name}{hint}{output}"
         return self._last[-1] if self._last else f"ended with status {code}"
 
     def used_s(self) -> float:

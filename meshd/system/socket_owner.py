@@ -62,9 +62,9 @@ def _look_up(source: Address, destination: Address) -> int:
     family = socket.AF_INET if hosts[0].version == 4 else socket.AF_INET6
     ports = struct.pack("!HH", source[1], destination[1])
     pair = ports + b"".join(host.packed.ljust(16, b"\0") for host in hosts)
-    question = _REQUEST.pack(family, socket.IPPROTO_TCP, _ANY, pair, 0, _ANY, _ANY)
-    header = _HEADER.pack(_HEADER.size + len(question), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 0, 0)
-    reply = _ask_kernel(header + question)
+    request = _REQUEST.pack(family, socket.IPPROTO_TCP, _ANY, pair, 0, _ANY, _ANY)
+    header = _HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 0, 0)
+    reply = _ask_kernel(header + request)
     if _HEADER.unpack_from(reply)[1] != _SOCK_DIAG_BY_FAMILY:
         return NOBODY
     found, user, inode = _RESPONSE.unpack_from(reply, _HEADER.size)

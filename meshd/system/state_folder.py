@@ -35,10 +35,10 @@ def naming_the_folder(folder: Path) -> Iterator[None]:
         yield
     except OSError as error:
         reason = error.strerror or str(error)
-        cure = "choose another with --state-dir"
+        remedy = "choose another with --state-dir"
         if is_full(error):
-            cure = f"`meshd rm NAME` frees space, or {cure}"
-        raise StateError(f"state folder {folder} cannot be used ({reason}); {cure}", param="--state-dir") from error
+            remedy = f"`meshd rm NAME` frees space, or {remedy}"
+        raise StateError(f"state folder {folder} cannot be used ({reason}); {remedy}", param="--state-dir") from error
 
 
 def require_writable(folder: Path) -> None:

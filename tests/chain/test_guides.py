@@ -17,14 +17,14 @@ from meshd.chain.routing.bandit import BanditPlanner
 from meshd.chain.steps import StepBuilder
 from meshd.errors import BadFrame, GrammarFailed, StageUnavailable
 from meshd.inference.engine import Constraint, Sampling
-from meshd.inference.text.grammar import Subgrammar, answer_grammar
+from meshd.inference.text.grammar import Subgrammar, response_grammar
 from meshd.inference.text.tool_formats import HERMES
 from meshd.inference.worker.decoding.masks import compile_grammar
 from tests.chain.room import Room, in_room, node_id
 
 ITEM = {"properties": {"count": {"enum": [1, 2, 3]}}, "required": ["count"], "additionalProperties": False}
 SCHEMA = {"type": "array", "items": {"type": "object", **ITEM}, "minItems": 5, "maxItems": 5}
-GRAMMAR = compile_grammar(answer_grammar(HERMES, {}, Subgrammar("json", json.dumps(SCHEMA), "schema")))
+GRAMMAR = compile_grammar(response_grammar(HERMES, {}, Subgrammar("json", json.dumps(SCHEMA), "schema")))
 REQUEST = GenerationRequest(
     tuple(b"List"), 200, Sampling(1.0, seed=3), frozenset({0}), constraint=Constraint(GRAMMAR, eos_ids=(0,))
 )

@@ -2,12 +2,12 @@
 
 import math
 
-from meshd.election.demand import SWITCH_S, ModelTurn, ModelUsage
+from meshd.election.demand import SWITCH_S, EvictionProtection, ModelUsage
 from meshd.vocabulary import Demand
 
 
 def turn_after(fetch_s, load_s, *, rival, late_rival=False):
-    turn = ModelTurn()
+    turn = EvictionProtection()
     turn.loading(0.0, begun=False)
     turn.loading(fetch_s, begun=False)
     turn.loading(fetch_s + load_s / 2, begun=True)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.gossip.member import MAX_ACCUSERS, Belief, Rank, from_suspicion, merge
+from meshd.gossip.member import MAX_SUSPICION_REPORTERS, Belief, Rank, from_suspicion, merge
 from meshd.gossip.messages.datagrams import SuspicionReport
 from tests.gossip.world import ADVERT, OTHER, beliefs, node, stated
 
@@ -50,5 +50,5 @@ def test_only_a_higher_incarnation_lifts_an_accusation() -> None:
 def test_accusers_are_bounded() -> None:
     crowd = [from_suspicion(SuspicionReport(OTHER, 1, 1, node(i))) for i in range(40)]
     merged = reduce(merge, crowd)
-    assert len(merged.accusers) == MAX_ACCUSERS
+    assert len(merged.reporters) == MAX_SUSPICION_REPORTERS
     assert reduce(merge, reversed(crowd)) == merged

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshd.errors import BadDatagram
-from meshd.gossip.messages.adverts import ADVERT_BYTES, advert_untrusted, encode_advert
+from meshd.gossip.messages.adverts import MAX_ADVERT_BYTES, advert_untrusted, encode_advert
 from meshd.gossip.messages.datagrams import (
     Datagram,
     Jam,
@@ -33,7 +33,7 @@ from meshd.gossip.messages.push_pull import DigestEntry, ExchangeMessage, Exchan
 from meshd.gossip.messages.statements import short_hash, sign_statement, statement_untrusted
 from meshd.links.identity.sealed import MAX_DATAGRAM_BYTES, OVERHEAD_BYTES
 from meshd.vocabulary import (
-    FIRST_SPARE,
+    FIRST_SPARE_GENERATION,
     MAX_MODELS,
     MAX_SPARES,
     Advert,
@@ -157,7 +157,7 @@ def test_of_a_version_further_away_only_the_version_is_read() -> None:
 @given(adverts)
 def test_an_advert_always_fits_and_loses_only_its_tail(advert: Advert) -> None:
     blob = encode_advert(advert)
-    assert len(blob) <= ADVERT_BYTES
+    assert len(blob) <= MAX_ADVERT_BYTES
     read = advert_untrusted(blob, advert.node_id, advert.epoch, advert.incarnation)
     assert read.addresses == advert.addresses[: len(read.addresses)]
     kept = replace(advert, addresses=read.addresses, http=read.http)
@@ -279,7 +279,14 @@ def test_as_many_loaded_models_as_a_node_may_serve_fit_its_advert() -> None:
 def test_spares_travel_unless_an_offer_needs_their_place() -> None:
     def with_spares(advert: Advert) -> Advert:
         spares = [
-            Spare(LayerRange(at, at + 1), FIRST_SPARE + at, hashlib.sha256(bytes(at)).hexdigest(), "kv", 1 / 3, 7.5)
+            Spare(
+                LayerRange(at, at + 1),
+                FIRST_SPARE_GENERATION + at,
+                hashlib.sha256(bytes(at)).hexdigest(),
+                "kv",
+                1 / 3,
+                7.5,
+            )
             for at in range(MAX_SPARES)
         ]
         offers = (replace(each, spares=tuple(spares), spare_disk=SpareDisk(900, 80)) for each in advert.offers)

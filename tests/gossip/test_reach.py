@@ -66,7 +66,7 @@ class Places(SimNet):
     def member(self, observer, subject):
         return next(m for m in self.core(observer).members(self.now) if m.node_id == node_id(subject))
 
-    def accused(self, since):
+    def on_suspected(self, since):
         return {each.subject for each in self.seen if each.at >= since and each.name in ("suspect", "failed")}
 
 
@@ -98,7 +98,7 @@ def test_only_a_long_silence_counts_against_a_member_behind_a_gateway():
         net.kill(gateway)
     net.act(net.nodes[LAPTOP], net.core(LAPTOP).lost(node_id(MINI), net.local(net.nodes[LAPTOP])))
     net.run(9)
-    assert net.accused(began) <= set(GATEWAYS)
+    assert net.on_suspected(began) <= set(GATEWAYS)
     net.run_until(lambda: net.state(LAPTOP, MINI) is NodeStatus.DEAD, 90)
     net.start(DESK)
     net.run_until(net.agreed, 30)

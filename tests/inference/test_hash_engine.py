@@ -19,7 +19,7 @@ from meshd.inference.engine import Engine, Ran, Run, Sampling
 from meshd.inference.hash_engine import reference
 from meshd.inference.hash_engine.arithmetic import ROW_BYTES, HashArithmetic
 from meshd.inference.hash_engine.engine import HashEngine
-from meshd.inference.hash_engine.ranks import _cumulated, logprob, sample_rank
+from meshd.inference.hash_engine.ranks import _cumulative_weights, logprob, sample_rank
 from meshd.inference.hash_engine.stage import HashStage
 from meshd.inference.hash_engine.worker import HashWorker
 from meshd.inference.supervisor import compute
@@ -197,7 +197,7 @@ def test_the_candidates_are_those_of_the_real_sampler() -> None:
     for limits in product(temperatures, top_ks, (0.0, 0.05, 0.33, 0.77, 0.999, 1.0), (0.0, 0.05, 0.33, 0.9, 1.0)):
         temperature, top_k, top_p, min_p = limits
         real = _candidates(logits, Sampling(temperature, top_p, top_k, min_p))
-        assert len(_cumulated(*limits)) == (95 if real is None else len(real)), limits
+        assert len(_cumulative_weights(*limits)) == (95 if real is None else len(real)), limits
 
 
 def test_told_logprobs_are_of_the_whole_distribution() -> None:

@@ -10,7 +10,7 @@ from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.model_kv import REBALANCE_INTERVAL_S, ModelKv
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import compute
-from meshd.inference.worker.kv.ledger import LIVE_S
+from meshd.inference.worker.kv.ledger import LIVE_CHAT_TTL_S
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.sizes.experts import Experts, with_experts
 from meshd.models.sizes.kv_budget import kv_bytes_for
@@ -134,7 +134,7 @@ async def test_old_prompts_give_way_to_the_room_and_sessions_do_not():
 
     engine.limit_caches(100 * token_bytes)
     assert engine.health().kv_held_bytes >= 128 * token_bytes
-    await trio.sleep(LIVE_S)
+    await trio.sleep(LIVE_CHAT_TTL_S)
     await compute(engine, run("new", FRONT, 1))
     engine.drop("new")
     assert engine.health().kv_held_bytes == 96 * token_bytes
@@ -143,7 +143,8 @@ async def test_old_prompts_give_way_to_the_room_and_sessions_do_not():
 
 
 @pytest.mark.parametrize(
-    ("copies", "idle_s", "held_tokens"), [(True, LIVE_S, 448 + 256), (True, 0, 640 + 256), (False, LIVE_S, 640 + 256)]
+    ("copies", "idle_s", "held_tokens"),
+    [(True, LIVE_CHAT_TTL_S, 448 + 256), (True, 0, 640 + 256), (False, LIVE_CHAT_TTL_S, 640 + 256)],
 )
 @virtual
 async def test_a_prompt_makes_room_for_its_copy_if_any_at_once_and_a_long_conversation_stays_cached(

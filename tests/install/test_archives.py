@@ -367,7 +367,7 @@ def test_the_bindings_are_taken_out_of_the_source_without_its_long_paths(tmp_pat
 
 def test_a_compiled_library_is_offered_only_to_a_processor_that_fits(tmp_path):
     (tmp_path / "cpuinfo").write_text("flags\t: fpu sse4_2 avx2 avx512f hypervisor\nvmx flags : sse_not\n")
-    features = offer.processor_features(tmp_path / "cpuinfo")
+    features = offer.cpu_features(tmp_path / "cpuinfo")
     offered = offer.LlamaOffer("Linux", "x86_64", llama.VERSION, "0" * 64, tuple(features))
     assert features == {"sse4_2", "avx2", "avx512f"}
     machine = Platform("Linux", "x86_64")

@@ -147,7 +147,7 @@ def test_nobody_is_told_to_install_again_what_smart_app_control_blocks(tmp_path,
     monkeypatch.setattr(devices, "_libraries", lambda: tmp_path)
     monkeypatch.setattr("ctypes.CDLL", block)
     with pytest.raises(EngineFailed, match="Smart App Control") as failed:
-        devices._best_kernels()
+        devices._best_cpu_backend()
     assert "meshd install" not in str(failed.value)
     monkeypatch.setattr(bootstrap, "install", block)
     assert bootstrap.main(["."]) == 1

@@ -35,9 +35,9 @@ def test_a_link_over_a_detour_gives_way_to_one_over_the_best_address() -> None:
             detour = Endpoint("localhost", b.endpoint.port)
             old = await a.pool.dial(detour)
             for _ in range(3):
-                a.pool.leave_detours(b.node_id, [detour])
+                a.pool.redial_preferred_address(b.node_id, [detour])
             await until(lambda: a.pool.live(b.node_id) is not old)
-            a.pool.leave_detours(b.node_id, [detour])
+            a.pool.redial_preferred_address(b.node_id, [detour])
             await ask(old)
             await ask(await a.pool.get(b.node_id))
             assert [where for _, _, where in a.hellos] == [detour, b.endpoint]

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from meshd.cli.models.choices import size_text
 from meshd.errors import DoesNotFit, LocalError, ModelRefused, UsageError
 from meshd.models import catalog
-from meshd.models.catalog import BUILT_IN, CATALOG, sibling_of
+from meshd.models.catalog import BUILT_IN, CATALOG, draft_model_of
 from meshd.models.download.huggingface.hub_choice import choose_gguf, gguf_models
 from meshd.models.download.pull import PullHooks, PullOptions, pull
 from meshd.models.formats.manifest import write_manifest
@@ -200,4 +200,4 @@ def test_local_files_are_copied_again_only_after_a_change(tmp_path, store):
     ],
 )
 def test_only_a_much_smaller_model_of_the_family_is_a_sibling(name, sibling):
-    assert getattr(sibling_of(name), "name", None) == sibling
+    assert getattr(draft_model_of(name), "name", None) == sibling

@@ -21,7 +21,7 @@ from meshd.models.formats.checkpoint import read_header
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.tokenizer import tokenizer_files
 from meshd.models.quantize.blocks import quantize
-from meshd.models.quantize.mixtures import MIXTURES, ModelShape, tensor_type
+from meshd.models.quantize.mixtures import QUANTISATION_SCHEMES, ModelShape, tensor_type
 from meshd.models.quantize.vocabulary import vocabulary_keys
 from meshd.models.repair import repair_from_source
 from meshd.models.storage.store import ModelStore
@@ -89,7 +89,7 @@ def test_every_mixture_has_the_types_of_llama_cpp(tmp_path, store, layers, exper
     folder = checkpoint(tmp_path / "m", width=256, layers=layers, experts=experts, tied=tied)
     source = export(pull(str(folder), store, PullOptions(quantize="BF16")), folder, tmp_path / "m.gguf")
     build = ModelShape("llama", layers, 4, experts, tied)
-    for mixture in MIXTURES if layers < 80 else ["Q4_K_S"]:
+    for mixture in QUANTISATION_SCHEMES if layers < 80 else ["Q4_K_S"]:
         for tensor in by_llama_cpp(source, mixture).tensors:
             assert tensor_type(mixture, build, tensor.name, tensor.shape) == tensor.kind, (mixture, tensor.name)
 

@@ -23,7 +23,7 @@ CONTROL = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]
 _PRINTABLE = [*range(33, 127), *range(161, 173), *range(174, 256)]
 BYTES = [chr(b) for b in _PRINTABLE] + [chr(256 + i) for i in range(256 - len(_PRINTABLE))]
 TOKENS = [*CONTROL, *BYTES, "Ġt", "he"]
-MIXTURES = {"Q4_K_M": 15, "Q2_0": 41}  # llama.cpp's numbers
+QUANTISATION_SCHEMES = {"Q4_K_M": 15, "Q2_0": 41}  # llama.cpp's numbers
 EXPERTS = 4
 EXPERTS_IN = ("qwen3moe", "gpt-oss", "glm4moe", "qwen35moe", "qwen3next")
 RECURRENT_IN = ("qwen35", "qwen35moe", "qwen3next")
@@ -68,7 +68,7 @@ def tiny_gguf(
     """Write one. ``kind`` is a type of tensors, or a mixture of K-quants (which these widths allow for some tensors only).
     ``factors``: with scaled rotary frequencies, as Llama 3 and Phi have them. ``draft_head``: "within" the file, or "alone" as in
     an ``mtp-`` file. With ``calm`` below 1 a token mostly follows from the last, so that the head is often right."""
-    if kind in MIXTURES:
+    if kind in QUANTISATION_SCHEMES:
         draft = tiny_gguf(
             path.with_suffix(".f16"),
             architecture,
@@ -79,7 +79,7 @@ def tiny_gguf(
             seed=seed,
             template=template,
         )
-        return _quantised(draft, path, MIXTURES[kind])
+        return _quantised(draft, path, QUANTISATION_SCHEMES[kind])
     writer = gguf.GGUFWriter(path, architecture)
     if file_type is not None:
         writer.add_file_type(file_type)

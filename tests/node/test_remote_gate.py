@@ -25,7 +25,7 @@ def gate(state, *, own=LAN, theirs=LAN, outside=None, seeds=()):
     roster.set_self(Advert(ME, "desk", 1, 0, (own,)))
     roster.set_peers([Member(Advert(PEER, "laptop", 1, 0, (theirs,), outside=outside))])
     roster.build()
-    links = Mock(ways={}, last_way=lambda _node: None, close_where=Mock(return_value=[]))
+    links = Mock(ways={}, last_path=lambda _node: None, close_where=Mock(return_value=[]))
     return RemoteGate(roster, Mock(), links, state=state, seeds=seeds)
 
 

@@ -15,7 +15,7 @@ from meshd.planning.forecast import plan_models
 from meshd.planning.layout import EMPTY, Layout, ModelPart, PlannedModel
 from meshd.planning.node_memory import budget_bytes, kv_shares
 from meshd.planning.outlook import PEER_STEP_TIMEOUT_S, Outlook
-from meshd.planning.planner import if_asked, plan
+from meshd.planning.planner import layout_if_requested, plan
 from meshd.planning.room import Room, RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import MB, Demand, LayerRange
@@ -50,7 +50,7 @@ def replicas(layout):
 
 
 def can_load(layout, wanted):
-    return if_asked(layout, wanted, S) is not None
+    return layout_if_requested(layout, wanted, S) is not None
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from meshd.models.sizes.experts import Experts, with_experts
 from meshd.planning.footprint import Sizes
 from meshd.planning.spare_plan import SpareNode, plan_spares
 from meshd.status.coverage import counts
-from meshd.vocabulary import FIRST_SPARE, MAX_SPARES, MB, LayerRange, Spare, SpareDisk
+from meshd.vocabulary import FIRST_SPARE_GENERATION, MAX_SPARES, MB, LayerRange, Spare, SpareDisk
 from tests.planning.specs import hash_spec, node
 
 SPEC = hash_spec(12, 100)
@@ -20,7 +20,7 @@ SSD = SpareDisk(10_000, 500)
 
 
 def holder(number, start, end, disk=SSD, spares=()):
-    proven = tuple(Spare(LayerRange(*each), FIRST_SPARE) for each in spares)
+    proven = tuple(Spare(LayerRange(*each), FIRST_SPARE_GENERATION) for each in spares)
     return SpareNode(node(number), LayerRange(start, end), proven, disk)
 
 

@@ -48,7 +48,7 @@ def library_named(commit):
     """Name the library and its kernels to processes that are started inside. The second release finds no archive by itself."""
     variables = {"LLAMA_CPP_LIB_PATH": str(location.library_folder())}
     if location.compiled_folder() is None:
-        variables["GGML_BACKEND_PATH"] = str(devices._best_kernels())
+        variables["GGML_BACKEND_PATH"] = str(devices._best_cpu_backend())
     return mock.patch.dict(os.environ, variables if commit == SECOND_RELEASE else {})
 
 

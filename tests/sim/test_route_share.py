@@ -45,7 +45,7 @@ class Quarantine(Newcomers):
         wrong, entry = self._start("wrong", 400, "--route-share", "--no-admit"), self._start("e1", 0, "--route-share")
         wrong.disk.wrong = True
         with trio.fail_after(1):
-            while not (entry.daemon and wrong.node_id in (reports := entry.daemon.planner.hearsay._reports)):
+            while not (entry.daemon and wrong.node_id in (reports := entry.daemon.planner.peer_stats._reports)):
                 await trio.sleep(0.001)
         await trio.sleep(20)
         assert wrong.node_id not in reports

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from meshd import system
-from meshd.models.files import forget_cached
+from meshd.models.files import drop_page_cache
 from meshd.system import disk
 from meshd.system.disk import UncachedReader, read_speed
 
@@ -74,7 +74,7 @@ def test_a_scrub_leaves_the_cache_as_it_is_and_a_single_read_leaves_nothing_ther
         return disk._is_cached(file, 0, len(DATA))
 
     system.flush(file)
-    forget_cached(file)
+    drop_page_cache(file)
     if disk._is_cached(file, 0, len(DATA)):
         pytest.skip("this folder is in memory")
     reads = (disk.read_uncached, disk.read_once, disk.read_cached, disk.read_uncached, disk.read_once)
@@ -92,7 +92,7 @@ def test_a_sparing_read_uses_the_cache_but_neither_fills_nor_empties_it(file):
 
     system.flush(file)
     assert [reads_the_disk(from_cache=False), reads_the_disk(from_cache=True)] == [True, False]
-    forget_cached(file)
+    drop_page_cache(file)
     if disk._is_cached(file, 0, len(DATA)):
         pytest.skip("this folder is in memory")
     assert reads_the_disk(from_cache=True)

@@ -7,7 +7,7 @@ import trio
 
 from meshd import system
 from meshd.system import head_start
-from meshd.system.head_start import FILE, ChildCommand, HeadStart
+from meshd.system.head_start import FILE, ChildCommand, PrelaunchPool
 from meshd.system.state_folder import StateFolder
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="no worker is launched ahead there")
@@ -25,7 +25,7 @@ def command(tmp_path):
 
 
 def begun(state):
-    run = HeadStart()
+    run = PrelaunchPool()
     trio.run(run.begin, state, ["waiter"])
     return run
 

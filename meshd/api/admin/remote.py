@@ -96,8 +96,8 @@ class RemoteRoutes:
         except ValueError as error:
             raise CallerError(f"address: {error}", param="address") from None
         if address.port == self._http.port:
-            cure = f"forward only the mesh port, {self._mesh.port}"
-            raise CallerError(f"{address.port} is the HTTP port, which must stay closed: {cure}", param="address")
+            remedy = f"forward only the mesh port, {self._mesh.port}"
+            raise CallerError(f"{address.port} is the HTTP port, which must stay closed: {remedy}", param="address")
         return Endpoint.parse(text, 0)
 
 

@@ -50,15 +50,15 @@ class Attachment:
     kind: str
     param: str
     data: str
-    is_picture: bool
+    is_image: bool
 
     def as_block(self) -> dict[str, Any]:
         """Return the attachment as a content block that can be forwarded to another entry node.
 
         Images use the field names that older releases understand.
         """
-        media_type = "image/*" if self.is_picture else "application/octet-stream"
-        holder = "source" if self.kind == "image" or not self.is_picture else "image_url"
+        media_type = "image/*" if self.is_image else "application/octet-stream"
+        holder = "source" if self.kind == "image" or not self.is_image else "image_url"
         return {
             "type": self.kind,
             holder: {"data": self.data, "media_type": media_type},
@@ -85,7 +85,7 @@ def read_images(message: Fields) -> list[Part]:
     if not isinstance(images, list) or not all(isinstance(image, str | dict) for image in images):
         raise CallerError(f"{param} must be a list of images in base64, not {shown(images)}", param=param)
     files = (image if isinstance(image, str) else _first(_flat(image), _FILE_FIELDS) for image in images)
-    return [Attachment("image", f"{param}[{at}]", data, is_picture=True) for at, data in enumerate(files)]
+    return [Attachment("image", f"{param}[{at}]", data, is_image=True) for at, data in enumerate(files)]
 
 
 def read_block(block: object, param: str, notes: Notes) -> list[Part]:
@@ -134,7 +134,7 @@ def _readable_parts(block: Mapping[str, Any], kind: str, param: str, notes: Note
     is_plain = "text" in (flat.get("type"), flat.get("source_type"))
     text = _first(flat, (*_TEXT_FIELDS, "data") if is_plain else _TEXT_FIELDS)
     attachment = None if is_plain else _attachment(flat, kind, param)
-    if attachment is not None and attachment.is_picture:
+    if attachment is not None and attachment.is_image:
         return [attachment, text] if text else [attachment]
     parts: list[Part] = [text] if text else []
     if attachment is not None and not text:
@@ -161,13 +161,13 @@ def _attachment(flat: Mapping[str, Any], kind: str, param: str) -> Attachment | 
     data = _first(flat, _FILE_FIELDS)
     url = _DATA_URL.match(data)
     media_type = (_first(flat, _MEDIA_TYPE_FIELDS) or (url[1] if url else "")).lower()
-    begins_as_picture = data.startswith(_IMAGE_BASE64_PREFIXES, url.end() if url else 0)
+    has_image_signature = data.startswith(_IMAGE_BASE64_PREFIXES, url.end() if url else 0)
     is_drawing = media_type.startswith("image/svg")  # An SVG file is treated as text.
-    if begins_as_picture or "image" in kind or (media_type.startswith("image/") and not is_drawing):
+    if has_image_signature or "image" in kind or (media_type.startswith("image/") and not is_drawing):
         is_pdf = media_type == "application/pdf"
-        return Attachment(kind, param, data, is_picture=not is_pdf)
+        return Attachment(kind, param, data, is_image=not is_pdf)
     if data and (url or media_type or MEDIA_KIND.search(kind)):
-        return Attachment(kind, param, data, is_picture=False)
+        return Attachment(kind, param, data, is_image=False)
     return None
 
 

@@ -178,7 +178,7 @@ class _Glyphs:
                 spaced = None  # PDFium infers spaces from this glyph's visible outline, which is unreliable.
                 if mark not in seen_marks:  # Emit each ActualText span once, because PDFium may scatter its letters.
                     seen_marks.add(mark)
-                    yield self._as_stated(glyph, mark, stated)
+                    yield self._with_actual_text(glyph, mark, stated)
             else:
                 spaced = False
                 yield glyph if len(text) == 1 else replace(glyph, text=_in_reading_order(text))
@@ -227,15 +227,15 @@ class _Glyphs:
         left, right, _, _ = _rotated_box(self._box, angle)
         return Glyph(text, left, right, _rotated(*origin, angle)[1], max(size, 0.1), spaced, angle)
 
-    def _as_stated(self, glyph: Glyph, mark: int, text: str) -> Glyph:
+    def _with_actual_text(self, glyph: Glyph, mark: int, text: str) -> Glyph:
         """Return the glyph with the text of its ``ActualText`` mark, and the width of all objects under that mark."""
         left, right = (
-            (glyph.left, glyph.right) if glyph.angle else self._stated_widths.get(mark, (glyph.left, glyph.right))
+            (glyph.left, glyph.right) if glyph.angle else self._actual_text_extents.get(mark, (glyph.left, glyph.right))
         )
         return replace(glyph, text=text, left=left, right=right, spaced=None)
 
     @functools.cached_property
-    def _stated_widths(self) -> dict[int, tuple[float, float]]:
+    def _actual_text_extents(self) -> dict[int, tuple[float, float]]:
         """The left and right edges of each group of text objects that share an ``ActualText`` mark.
 
         The tallest object in a group is taken to be the base letter.

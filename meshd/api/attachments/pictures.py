@@ -17,19 +17,19 @@ from meshd.api.attachments.blocks import Attachment
 from meshd.api.attachments.files import file_bytes
 from meshd.api.attachments.notes import Notes
 from meshd.errors import CallerError, UnsupportedParameter
-from meshd.inference.pictures import MAX_FILE_BYTES, Picture, PromptPictures, Vision, place_pictures
+from meshd.inference.pictures import MAX_FILE_BYTES, Picture, PromptImages, Vision, place_images
 from meshd.inference.text.text import Text, encode_piece
 
 # This is the size limit for request bodies that may contain images. It allows for base64, which adds a third to a
 # file's size.
-PICTURE_BODY_BYTES: Final = MAX_FILE_BYTES * 3 // 2
+IMAGE_BODY_BYTES: Final = MAX_FILE_BYTES * 3 // 2
 # A prompt may contain at most this many images.
-MAX_PICTURES: Final = 128
+MAX_IMAGES: Final = 128
 _TEXT_ONLY_MESSAGE: Final = (
     "this model reads only text. Images need a GGUF model with a projector (mmproj), such as SmolVLM"
 )
 _ASSISTANT_IMAGE_MESSAGE: Final = "an assistant's message cannot hold an image"
-_TOO_MANY: Final = f"a request may have at most {MAX_PICTURES} images"
+_TOO_MANY: Final = f"a request may have at most {MAX_IMAGES} images"
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class _RequestImage:
     fallback: Notes | None
 
 
-class RequestPictures:
+class RequestImages:
     """Collects and encodes the images of one request. ``vision`` is None for a text-only model."""
 
     def __init__(self, vision: Vision | None = None, tenant: str = "") -> None:
@@ -48,14 +48,14 @@ class RequestPictures:
         self._word = f"picture{secrets.token_hex(8)}"
         self._given: dict[str, _RequestImage] = {}
         self._ids: dict[str, Sequence[int]] = {}
-        self._pictures: list[Picture] = []
+        self._images: list[Picture] = []
 
     def mark(self, picture: Attachment, place: str, notes: Notes, *, role: str, asked: bool, surplus: bool) -> str:
         """Return an image's placeholder in the prompt, or a note that the image was omitted. Raises CallerError.
 
         ``asked`` means that the image is in the user's latest turn, and the request is then rejected if the model
         cannot use it. An unusable image from a tool or an earlier turn becomes a note, because the client resends it
-        with every turn. ``surplus`` means that at least `MAX_PICTURES` newer images follow it.
+        with every turn. ``surplus`` means that at least `MAX_IMAGES` newer images follow it.
         """
         may_be_note = notes.under_way and not notes.strict and not asked
         if self._vision is not None and role != "assistant" and not surplus:
@@ -82,19 +82,19 @@ class RequestPictures:
                 sent = given.picture
                 try:
                     data = await trio.to_thread.run_sync(file_bytes, sent.data, "image")
-                    picture = await self._vision.describe(self._tenant, data)
+                    image = await self._vision.describe(self._tenant, data)
                 except CallerError as error:
                     if given.fallback is None:
                         raise type(error)(f"{sent.param}: {error.message}", param=sent.param) from None
                     note = given.fallback.for_kind(sent.kind, sent.param, error.message)
                     self._ids[word] = await encode_piece(text, note)
                 else:
-                    self._ids[word] = picture.ids
-                    self._pictures.append(picture)
+                    self._ids[word] = image.ids
+                    self._images.append(image)
         return self._ids
 
-    async def of(self, prompt: Sequence[int]) -> PromptPictures:
+    async def of(self, prompt: Sequence[int]) -> PromptImages:
         """Compute the embeddings of the images that appear in ``prompt``."""
-        if self._vision is None or not self._pictures:
-            return PromptPictures()
-        return await place_pictures(prompt, self._pictures, self._vision.rows)
+        if self._vision is None or not self._images:
+            return PromptImages()
+        return await place_images(prompt, self._images, self._vision.rows)

@@ -45,7 +45,7 @@ from meshd.api.parsing.parameters import (
 )
 from meshd.api.parsing.tools import check_call_count
 from meshd.errors import ModelNotFound
-from meshd.inference.engine import MAX_TOP
+from meshd.inference.engine import MAX_TOP_LOGPROBS
 
 # meshd reports this Ollama version, which clients use to detect features. It is a version with logprobs and with
 # /v1/responses, which Codex needs.
@@ -212,7 +212,7 @@ def _settings(fields: Fields) -> Json:
     elif fields.get("format") not in (None, ""):
         body["response_format"] = schema_format(fields, "format")
     body |= copied(fields, "model", "keep_alive", "think", *BUDGET_PARAMETERS)
-    alternatives = fields.integer("top_logprobs", 0, 0, MAX_TOP)
+    alternatives = fields.integer("top_logprobs", 0, 0, MAX_TOP_LOGPROBS)
     if fields.flag("logprobs"):
         body |= {"logprobs": True, "top_logprobs": alternatives}
     body |= streaming(fields.flag("stream", default=True))

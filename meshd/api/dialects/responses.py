@@ -159,9 +159,9 @@ def _item(item: Fields, notes: Notes) -> Json:
             read = plain_text if role == "assistant" else content_of
             return {"role": role, "content": read(item, "content", notes)}
         case "reasoning":
-            thought = plain_text(item, "content", notes)
-            thought = thought or plain_text(item, "summary", notes)
-            return {"role": "assistant", "content": "", "reasoning_content": thought}
+            reasoning = plain_text(item, "content", notes)
+            reasoning = reasoning or plain_text(item, "summary", notes)
+            return {"role": "assistant", "content": "", "reasoning_content": reasoning}
         case "function_call" | "custom_tool_call":
             arguments = item.get("arguments") if kind == "function_call" else {"input": item.get("input") or ""}
             name = _Tool(item.text("name"), item.text("namespace")).function

@@ -18,7 +18,7 @@ from meshd.api.parsing.structured import read_structure
 from meshd.api.parsing.tools import read_tools
 from meshd.errors import CallerError
 from meshd.inference.engine import Constraint
-from meshd.inference.text.grammar import answer_grammar
+from meshd.inference.text.grammar import response_grammar
 from meshd.inference.text.text import Text, encode_piece
 from meshd.inference.text.thoughts import CHANNEL_TAGS, THINK, ReasoningMarkers
 from meshd.inference.text.tool_formats import DESCRIBED, HARMONY, HERMES
@@ -65,10 +65,10 @@ async def read_conversation(fields: Fields, owner: EntryModel, notes: Notes | No
         notes.name("prefill_assistant")
     prompt = await chat_prompt(fields, owner, notes)
     form, think, grammar = template.tools or DESCRIBED, await _think_tags(owner.text, prompt), b""
-    skips_thought = bool(use.forced or structure) and not _can_mask(think or (), owner)
+    skips_reasoning = bool(use.forced or structure) and not _can_mask(think or (), owner)
     # The model must respond without reasoning, because the output grammar would not let it emit the tag that ends the
     # reasoning.
-    if skips_thought:
+    if skips_reasoning:
         think = None
     if use.forced or structure:
         content = None if use.forced else structure
@@ -76,7 +76,7 @@ async def read_conversation(fields: Fields, owner: EntryModel, notes: Notes | No
         # its context is full.
         parallel = use.parallel and form.shows != "nothing"
         grammar = await owner.text.grammar(
-            answer_grammar(form, use.grammars(), content, parallel=parallel, think=think, markup=_markup(owner))
+            response_grammar(form, use.grammars(), content, parallel=parallel, think=think, markup=_markup(owner))
         )
 
     tags = await _tags_after(owner.text, prompt) if template.thinks else None
@@ -94,7 +94,9 @@ async def read_conversation(fields: Fields, owner: EntryModel, notes: Notes | No
     answer_form = AnswerForm(
         ends, () if use.forced else stops, grammar, markup, parser, may_call=bool(use.tools) and not grammar
     )
-    return prompt, answer_form if skips_thought else await with_reasoning_tags(answer_form, fields, owner.text, prompt)
+    return prompt, answer_form if skips_reasoning else await with_reasoning_tags(
+        answer_form, fields, owner.text, prompt
+    )
 
 
 def _markup(owner: EntryModel) -> tuple[tuple[int, str], ...]:
@@ -138,7 +140,7 @@ async def read_text_form(fields: Fields, owner: EntryModel) -> AnswerForm:
     refuse(fields, "tools", "tool_choice")
     structure = read_structure(fields)
     grammar = (
-        await owner.text.grammar(answer_grammar(HERMES, {}, structure, markup=_markup(owner))) if structure else b""
+        await owner.text.grammar(response_grammar(HERMES, {}, structure, markup=_markup(owner))) if structure else b""
     )
     return AnswerForm(_ends(fields, owner.text.eos_ids, grammar), read_stops(fields), grammar, markup=bool(grammar))
 
@@ -151,7 +153,7 @@ def _ends(fields: Fields, eos_ids: frozenset[int], grammar: bytes) -> frozenset[
 
 
 async def _think_tags(text: Text, prompt: Sequence[int]) -> tuple[str, str] | None:
-    """Return the reasoning tags that the model may still generate, in the form that `answer_grammar` expects."""
+    """Return the reasoning tags that the model may still generate, in the form that `response_grammar` expects."""
     if not text.template.thinks:
         return None
     begin, end = await _tags_after(text, prompt)

@@ -14,7 +14,7 @@ MAX_LOGPROBS: Final = 1 << 19
 MAX_PLAIN_TOKENS: Final = 1 << 23
 
 
-def most_answer_tokens(echoed: Sequence[int], n: int, logprobs: int | None, *, stream: bool) -> int | None:
+def max_tokens_per_choice(echoed: Sequence[int], n: int, logprobs: int | None, *, stream: bool) -> int | None:
     """Return the token limit per choice, or None for no limit. Raises CallerError if the echoed prompts are too long.
 
     ``echoed`` has the number of echoed tokens for each prompt. A stream holds only one echoed prompt in memory at a
@@ -23,9 +23,9 @@ def most_answer_tokens(echoed: Sequence[int], n: int, logprobs: int | None, *, s
     most = MAX_PLAIN_TOKENS if logprobs is None else MAX_LOGPROBS // (logprobs + 1)
     choices, fixed = (1, max(echoed)) if stream else (n * len(echoed), n * sum(echoed))
     if fixed + choices > most:
-        cure = "ask for fewer logprobs" if stream else "ask for fewer prompts, choices or logprobs, or set stream"
+        remedy = "ask for fewer logprobs" if stream else "ask for fewer prompts, choices or logprobs, or set stream"
         raise CallerError(
-            f"the response would repeat {fixed} tokens, and with these logprobs it may hold {most}: {cure}",
+            f"the response would repeat {fixed} tokens, and with these logprobs it may hold {most}: {remedy}",
             param="echo",
         )
     return None if stream else (most - fixed) // choices

@@ -33,9 +33,9 @@ class AssistantMessage:
 
     def json(self) -> dict[str, Any]:
         """Return the complete output as a chat completion's ``message``."""
-        said = joined(self._deltas)
-        empty = {"role": "assistant", "content": None if said.calls else "", "refusal": None}
-        return empty | _parts(said, [self._call(call) for call in said.calls])
+        delta = joined(self._deltas)
+        empty = {"role": "assistant", "content": None if delta.calls else "", "refusal": None}
+        return empty | _parts(delta, [self._call(call) for call in delta.calls])
 
     def _call(self, call: CallDelta) -> dict[str, Any]:
         if not call.name:
@@ -44,6 +44,6 @@ class AssistantMessage:
         return {"id": f"call_{self._answer_id[:22]}{call.index:02}", "type": "function", "function": function}
 
 
-def _parts(said: MessageDelta, calls: list[dict[str, Any]]) -> dict[str, Any]:
-    parts = {"content": said.content, "reasoning_content": said.reasoning, "tool_calls": calls}
+def _parts(delta: MessageDelta, calls: list[dict[str, Any]]) -> dict[str, Any]:
+    parts = {"content": delta.content, "reasoning_content": delta.reasoning, "tool_calls": calls}
     return {name: part for name, part in parts.items() if part}

@@ -96,7 +96,7 @@ async def read(fields: Fields, owner: EntryModel, node: HostedModel, asked: Requ
     free_tokens = free_tokens_after(prompt, owner.spec, source)
     _check_forced(forced, max_tokens, free_tokens)
     with trio.move_on_at(math.inf if whole_s is None else began + whole_s) as waiting:
-        pictures = await owner.pictures.of(prompt)
+        images = await owner.pictures.of(prompt)
     if waiting.cancelled_caught:
         raise DeadlineExceeded("the request's deadline expired while its images were encoded")
     request = GenerationRequest(
@@ -109,12 +109,12 @@ async def read(fields: Fields, owner: EntryModel, node: HostedModel, asked: Requ
         sticky=node.sticky if kv is None else kv == "sticky",
         deadline_s=None
         if whole_s is None
-        else max(0.0, whole_s - (trio.current_time() - began if pictures else asked.waited_s)),
+        else max(0.0, whole_s - (trio.current_time() - began if images else asked.waited_s)),
         tenant=asked.tenant,
         drafts=drafts,
         constraint=form.constraint(),
         answers=owner.text.template.turns.answers(prompt),
-        pictures=pictures,
+        pictures=images,
     )
     if source == "messages":
         agent = asked.headers.get(AGENT_HEADER, "")

@@ -15,7 +15,7 @@ from meshd.api.answer_headers import TIMING_OPTION
 from meshd.api.attachments.notes import Notes
 from meshd.api.fields import Fields, checked_text, shown, token_ids
 from meshd.api.generation.answer_form import AnswerForm, read_conversation, read_text_form
-from meshd.api.generation.answer_size import most_answer_tokens
+from meshd.api.generation.answer_size import max_tokens_per_choice
 from meshd.api.generation.instructions import find_instructions
 from meshd.api.parsing.body import EntryModel, capped, free_tokens_after, read_sampling
 from meshd.api.parsing.parameters import (
@@ -29,7 +29,7 @@ from meshd.api.parsing.structured import read_bias
 from meshd.chain.request import GenerationRequest
 from meshd.errors import CallerError
 from meshd.hosting.hosted_model import HostedModel
-from meshd.inference.engine import MAX_TOP
+from meshd.inference.engine import MAX_TOP_LOGPROBS
 from meshd.inference.text.grammar import dropped_rules
 
 DEFAULT_COMPLETION_TOKENS: Final = 16
@@ -65,7 +65,7 @@ async def read_chat(
     """Validate and tokenize a chat completion request. ``agent`` names the client if `meshd launch` started it."""
     refuse(fields, "echo", "suffix")
     logprobs = fields.flag("logprobs")
-    alternatives = fields.integer("top_logprobs", 0, 0, MAX_TOP)
+    alternatives = fields.integer("top_logprobs", 0, 0, MAX_TOP_LOGPROBS)
     if alternatives and not logprobs:
         raise CallerError("top_logprobs needs logprobs: true", param="top_logprobs")
     max_tokens = read_max_tokens(fields, "max_completion_tokens", "max_tokens")
@@ -75,8 +75,8 @@ async def read_chat(
     prompt, form = await read_conversation(fields, owner, notes)
     specific = _EndpointFields("messages", [prompt], max_tokens, alternatives if logprobs else None, form)
     wanted = _read_common(fields, owner, node, tenant, specific)
-    if pictures := await owner.pictures.of(prompt):
-        wanted = replace(wanted, generations=tuple(replace(each, pictures=pictures) for each in wanted.generations))
+    if images := await owner.pictures.of(prompt):
+        wanted = replace(wanted, generations=tuple(replace(each, pictures=images) for each in wanted.generations))
     instructions = await find_instructions(fields, owner, prompt, agent)
     marked = tuple(instructions.applied_to(each, agent) for each in wanted.generations)
     ignored = (*wanted.ignored, *notes.names)
@@ -86,7 +86,7 @@ async def read_chat(
 async def read_completion(fields: Fields, owner: EntryModel, node: HostedModel, tenant: str) -> CompletionRequest:
     """Validate and tokenize the body of ``POST /v1/completions``."""
     echo, form = fields.flag("echo"), await read_text_form(fields, owner)
-    alternatives = fields.integer("logprobs", 0, 0, MAX_TOP) if fields.given("logprobs") else None
+    alternatives = fields.integer("logprobs", 0, 0, MAX_TOP_LOGPROBS) if fields.given("logprobs") else None
     max_tokens = read_max_tokens(fields, "max_tokens", "max_completion_tokens", least=0 if echo else 1)
     prompts = [await _encoded(prompt, fields.text("suffix"), owner) for prompt in _prompts(fields.get("prompt"))]
     most = DEFAULT_COMPLETION_TOKENS if max_tokens is None else max(1, max_tokens)
@@ -142,7 +142,7 @@ def _read_common(
     bias = read_bias(fields, owner.spec.vocab_size)
     min_tokens = fields.integer("min_tokens", 0, 0, specific.max_tokens or MAX_TOKENS)
     echoed = [len(prompt) if fields.flag("echo") else 0 for prompt in specific.prompts]
-    held = most_answer_tokens(echoed, n, specific.logprobs, stream=fields.flag("stream"))
+    held = max_tokens_per_choice(echoed, n, specific.logprobs, stream=fields.flag("stream"))
     scored = fields.flag("echo") and specific.logprobs is not None
     generations = tuple(
         GenerationRequest(

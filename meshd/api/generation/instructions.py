@@ -14,20 +14,20 @@ from itertools import takewhile, zip_longest
 from typing import Any, Final
 
 from meshd.api.attachments.notes import Notes
-from meshd.api.attachments.pictures import RequestPictures
+from meshd.api.attachments.pictures import RequestImages
 from meshd.api.fields import Fields
 from meshd.api.parsing.body import EntryModel, chat_prompt
 from meshd.api.parsing.presets import is_instruction
 from meshd.chain.request import GenerationRequest
 from meshd.chain.steps import pack_ids
 from meshd.errors import Busy, CallerError
-from meshd.inference.marks import FIRST_MARK, Marks, system_prompt_marks, with_marks
+from meshd.inference.marks import MIN_BREAKPOINT_POSITION, Marks, system_prompt_marks, with_marks
 from meshd.inference.schedule import same_ids
 
 AGENT_HEADER: Final = "x-mesh-agent"  # Agents started by `meshd launch` send their name in this header.
 
 # A prompt with fewer tokens than this is not searched for cache breakpoints.
-_MIN_PROMPT_TOKENS: Final = 2 * FIRST_MARK
+_MIN_PROMPT_TOKENS: Final = 2 * MIN_BREAKPOINT_POSITION
 # To find the token position of a point in a conversation, the conversation is cut there, this text is appended, and the
 # result is tokenized. No real message starts with this text, so the tokens differ from the real prompt's from exactly
 # that point.
@@ -73,10 +73,10 @@ async def find_instructions(fields: Fields, owner: EntryModel, prompt: Sequence[
     messages = fields.get("messages")
     before, context = _before_user_input(messages, agent)
     size_bytes = len("".join((owner.preset.system, *map(_text, before), context)).encode())
-    if size_bytes < FIRST_MARK and not fields.get("tools"):
+    if size_bytes < MIN_BREAKPOINT_POSITION and not fields.get("tools"):
         return Instructions()
     ids = pack_ids(list(prompt))
-    owner = replace(owner, pictures=RequestPictures())
+    owner = replace(owner, pictures=RequestImages())
 
     async def shared(probe: list[_Message]) -> int:
         try:

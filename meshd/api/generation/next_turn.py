@@ -59,14 +59,14 @@ async def _history_request(
         return None
     route = tuple(hop.node_id for hop in report.route)
     prompt = tuple(ids[: end + 1])
-    pictures = await owner.pictures.of(prompt)
+    images = await owner.pictures.of(prompt)
     return GenerationRequest(
         prompt,
         1,
         pinned=route,
         tenant=asked.tenant,
         answers=answers,
-        pictures=pictures,
+        pictures=images,
         marks=marks_up_to(asked.marks, same),
         instructions=min(asked.instructions, same),
     )

@@ -561,7 +561,7 @@ class Connection:
 
             async def watch() -> None:
                 nonlocal left
-                await self._client_leaves()
+                await self._wait_for_disconnect()
                 left = True
                 nursery.cancel_scope.cancel()
 
@@ -595,7 +595,7 @@ class Connection:
     def _handler_ends(self) -> float:
         return -math.inf if self._finishing and self._live else self._end_by
 
-    async def _client_leaves(self) -> None:
+    async def _wait_for_disconnect(self) -> None:
         """Return when the client closes its side or exceeds the read-ahead limit.
 
         After a complete response, further data of any size is the next request and is left for later.

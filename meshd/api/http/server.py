@@ -138,13 +138,13 @@ class HttpServer:
         for connection in self._connections:
             connection.finish(end_by)
 
-    def _take_place(self) -> bool:
+    def _try_acquire_slot(self) -> bool:
         """Try to take a regular connection slot, evicting an idle or stalled connection if necessary."""
         placed = [connection for connection in self._connections if not connection.crowded]
         taken = sum(not connection.dropped for connection in placed)
-        return taken < self._limits.connections or self._drop_one(placed)
+        return taken < self._limits.connections or self._evict_one(placed)
 
-    def _drop_one(self, among: Iterable[Connection]) -> bool:
+    def _evict_one(self, among: Iterable[Connection]) -> bool:
         """Evict the connection that has been idle or stalled the longest. Its client can reconnect."""
         now = trio.current_time()
         evictable = [connection for connection in among if connection.is_evictable(now)]
@@ -155,7 +155,7 @@ class HttpServer:
     async def _place(self) -> bool:
         """Try to take a connection slot for a pending request, waiting briefly for an idle connection to become evictable."""
         give_up = trio.current_time() + _SLOT_TIMEOUT_S
-        while not self._take_place():
+        while not self._try_acquire_slot():
             silent = any(connection.waits for connection in self._connections if not connection.crowded)
             if not silent or trio.current_time() >= give_up:
                 return False
@@ -164,10 +164,10 @@ class HttpServer:
 
     async def serve(self, stream: trio.SocketStream) -> None:
         """Serve one accepted connection, within the limits, and close it."""
-        crowded = not self._take_place()
+        crowded = not self._try_acquire_slot()
         reserve = [connection for connection in self._connections if connection.crowded]
         full = crowded and sum(not connection.dropped for connection in reserve) >= self._limits.reserve
-        if full and not self._drop_one(reserve):
+        if full and not self._evict_one(reserve):
             self.refused += 1
             await trio.aclose_forcefully(stream)
             return

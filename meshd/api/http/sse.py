@@ -173,7 +173,7 @@ class _KeepAliveWriter:
     def __init__(self, writer: Writer, every_s: float, deaf: Callable[[], bool]) -> None:
         self._writer = writer
         self._every_s = every_s
-        self._deaf = deaf
+        self._is_isolated = deaf
         self._lock = trio.Lock()
         self._due = trio.current_time() + every_s
 
@@ -207,7 +207,7 @@ class _KeepAliveWriter:
             await trio.sleep_until(self._due)
             if trio.current_time() < self._due:
                 continue
-            if self._every_s < QUIET_S and self._deaf():
+            if self._every_s < QUIET_S and self._is_isolated():
                 self._due = trio.current_time() + ISOLATION_POLL_S
             else:
                 await self.start(200, SSE_HEADERS)

@@ -15,7 +15,7 @@ from msgspec import structs
 
 from meshd.api.attachments.notes import Notes
 from meshd.api.attachments.pdf_service import PdfService
-from meshd.api.attachments.pictures import RequestPictures
+from meshd.api.attachments.pictures import RequestImages
 from meshd.api.fields import Fields
 from meshd.api.parsing.conversation import read_messages
 from meshd.api.parsing.parameters import PLAIN_IF_BASE, supported
@@ -23,9 +23,9 @@ from meshd.api.parsing.presets import is_instruction, with_opening
 from meshd.api.parsing.tools import read_tools
 from meshd.api.parsing.truncation import (
     OLDEST_TURNS,
-    answer_space,
     first_kept_turn,
     from_cut,
+    reserved_response_tokens,
     turn_group,
     turn_starts,
     turn_text,
@@ -55,7 +55,7 @@ class EntryModel:
 
     text: Text
     spec: ModelSpec
-    pictures: RequestPictures = field(default_factory=RequestPictures)
+    pictures: RequestImages = field(default_factory=RequestImages)
     embedder: EmbedderSpec | None = None
     tenant: str = ""
     pdfs: PdfService = field(default_factory=PdfService)
@@ -70,9 +70,9 @@ def owner(node: HostedModel, tenant: str = "") -> EntryModel | None:
     text, spec = node.text(), announced(node)
     if text is None or spec is None:
         return None
-    pictures = RequestPictures(node.vision if sees(node) else None, tenant_key(tenant))
+    images = RequestImages(node.vision if sees(node) else None, tenant_key(tenant))
     reads_markup = all(offer.reads_markup for offer in node.directory().offers_of(spec.digest))
-    return EntryModel(text, spec, pictures, node.embedder(), tenant, reads_markup=reads_markup)
+    return EntryModel(text, spec, images, node.embedder(), tenant, reads_markup=reads_markup)
 
 
 def sees(node: HostedModel) -> bool:
@@ -163,7 +163,7 @@ async def chat_prompt(fields: Fields, owner: EntryModel, notes: Notes | None = N
         notes.name("system")
     if notes is None or not fields.flag("truncate"):
         return await _prompt(messages, tools, fields, owner)
-    most = context - answer_space(fields, owner.text.template, context)
+    most = context - reserved_response_tokens(fields, owner.text.template, context)
 
     async def fitting(cut: int) -> Sequence[int] | None:
         with suppress(ContextLengthExceeded):
@@ -206,8 +206,8 @@ async def _prompt(
         return await owner.text.encode(text, special=True, limit=owner.spec.context)
     variables, form = fields.get("chat_template_kwargs") or {}, owner.text.template.tools
     render = partial(owner.text.chat, continue_final=is_continued(fields), limit=owner.spec.context)
-    if pictures := await owner.pictures.ids(owner.text):
-        render = partial(render, verbatim=pictures)
+    if images := await owner.pictures.ids(owner.text):
+        render = partial(render, verbatim=images)
     # Strip the reasoning of earlier turns if it cannot fit in the context. Most templates drop it anyway, so its length
     # must not cause the request to be rejected.
     if sum(len(message.get("reasoning_content", "")) for message in messages) > _CHARS_PER_TOKEN * owner.spec.context:

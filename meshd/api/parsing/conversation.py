@@ -10,7 +10,7 @@ from typing import Any, Final
 from meshd.api.attachments.blocks import Attachment, Part, read_block, read_content, read_images
 from meshd.api.attachments.files import ReadPdf, document_text
 from meshd.api.attachments.notes import Notes, is_under_way
-from meshd.api.attachments.pictures import MAX_PICTURES, RequestPictures
+from meshd.api.attachments.pictures import MAX_IMAGES, RequestImages
 from meshd.api.fields import Fields, shown
 from meshd.api.parsing.presets import is_instruction
 from meshd.api.parsing.tools import check_call_count, read_calls
@@ -38,7 +38,7 @@ class _Turn:
     parts: Sequence[Part]
 
 
-async def read_messages(value: object, notes: Notes, pictures: RequestPictures, read_pdf: ReadPdf) -> list[ChatMessage]:
+async def read_messages(value: object, notes: Notes, pictures: RequestImages, read_pdf: ReadPdf) -> list[ChatMessage]:
     """Return the messages with their content as plain text. Raises CallerError or an error from ``read_pdf``."""
     if not isinstance(value, list) or not 0 < len(value) <= MAX_MESSAGES:
         raise CallerError(f"messages must be a list of 1 to {MAX_MESSAGES} messages", param="messages")
@@ -46,29 +46,29 @@ async def read_messages(value: object, notes: Notes, pictures: RequestPictures, 
     notes.under_way = is_under_way(Fields(item) for item in value if isinstance(item, dict))
     names: dict[str, str] = {}
     turns = [_turn(item, f"messages[{at}]", names, notes) for at, item in notes.each_turn(value)]
-    turns = [kept for turn in turns if (kept := _unbilled(turn))] or turns
+    turns = [kept for turn in turns if (kept := _strip_billing_line(turn))] or turns
     roles = [turn.message["role"] for turn in turns]
     # A user message directly after a tool result is not treated as new input, because some agents put the tool's image
     # there.
     question = len(turns) - 1 if roles[-1] == "user" and roles[-2:-1] != ["tool"] else None
-    pictures_left = sum(_is_picture(part) for turn in turns for part in turn.parts)
+    images_left = sum(_is_image(part) for turn in turns for part in turn.parts)
     document_chars = 0
     messages: list[ChatMessage] = []
     for at, turn in enumerate(turns):
         texts = []
         for index, part in enumerate(turn.parts):
             # Text parts are separated by newlines. Images get no separator, as in llama-server.
-            if index and not _is_picture(part) and not _is_picture(turn.parts[index - 1]):
+            if index and not _is_image(part) and not _is_image(turn.parts[index - 1]):
                 texts.append("\n")
             if isinstance(part, str):
                 texts.append(part)
-            elif part.is_picture:
-                is_surplus = pictures_left > MAX_PICTURES
+            elif part.is_image:
+                is_surplus = images_left > MAX_IMAGES
                 place = f"{at}n{index}n"
                 texts.append(
                     pictures.mark(part, place, notes, role=roles[at], asked=at == question, surplus=is_surplus)
                 )
-                pictures_left -= 1
+                images_left -= 1
             else:
                 texts.append(await document_text(part, notes, read_pdf))
                 document_chars += len(texts[-1])
@@ -85,7 +85,7 @@ def without_billing_line(instructions: str) -> str:
     return _BILLING_LINE.sub("", instructions, count=1) if _BILLING in instructions else instructions
 
 
-def _unbilled(turn: _Turn) -> _Turn | None:
+def _strip_billing_line(turn: _Turn) -> _Turn | None:
     """Remove the billing line from a system message, and drop parts that become empty. Return None if none remain."""
     if not is_instruction(turn.message) or not turn.parts:
         return turn
@@ -94,8 +94,8 @@ def _unbilled(turn: _Turn) -> _Turn | None:
     return _Turn(turn.message, parts) if parts else None
 
 
-def _is_picture(part: Part) -> bool:
-    return isinstance(part, Attachment) and part.is_picture
+def _is_image(part: Part) -> bool:
+    return isinstance(part, Attachment) and part.is_image
 
 
 def _turn(item: object, param: str, names: dict[str, str], notes: Notes) -> _Turn:
@@ -135,16 +135,16 @@ def _assistant_turn(fields: Fields, message: dict[str, Any], notes: Notes) -> _T
     """
     content = fields.get("content")
     reasoning = fields.get("reasoning_content") or fields.get("reasoning")
-    thoughts = [reasoning] if isinstance(reasoning, str) else []
+    reasoning_parts = [reasoning] if isinstance(reasoning, str) else []
     parts = read_images(fields)
     for at, block in enumerate(content if isinstance(content, list) else [content or fields.get("refusal") or ""]):
         param = fields.param(f"content[{at}]")
         if isinstance(block, dict) and block.get("type") in _REASONING_BLOCK_TYPES:
             thought = block.get(block["type"]) or block.get("text")
             written = read_content(Fields({"thought": thought}, f"{param}."), "thought", notes)
-            thoughts += [part for part in written if isinstance(part, str)]
+            reasoning_parts += [part for part in written if isinstance(part, str)]
         else:
             parts += read_block(block, param, notes)
-    if thoughts:
-        message["reasoning_content"] = "".join(thoughts)
+    if reasoning_parts:
+        message["reasoning_content"] = "".join(reasoning_parts)
     return _Turn(message, parts)

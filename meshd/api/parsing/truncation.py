@@ -28,7 +28,7 @@ _GROUP_TURNS: Final = 64
 _STEP_TURNS: Final = 6
 
 
-def answer_space(fields: Fields, template: TemplateFacts, context: int) -> int:
+def reserved_response_tokens(fields: Fields, template: TemplateFacts, context: int) -> int:
     """Return the number of tokens to reserve for the response when truncating, at most half of the context.
 
     This is the request's token limit if it has one. The default is an eighth of the context. A reasoning model also

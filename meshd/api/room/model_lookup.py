@@ -119,7 +119,7 @@ class ModelLookup:
         cards = {
             hive.digest: ModelCard(hive, self._created, held_context=held(hive.digest, hive.num_layers))
             for hive in self.hives()
-            if hive.answers or hive.idle or (coming and self._is_coming(hive))
+            if hive.answers or hive.idle or (coming and self._is_loading(hive))
         }
         for local in self._node.models():
             if (spec := announced(local)) and (card := cards.get(spec.digest)):
@@ -137,7 +137,7 @@ class ModelLookup:
                 )
         return list(cards.values())
 
-    def _is_coming(self, hive: Hive) -> bool:
+    def _is_loading(self, hive: Hive) -> bool:
         """Whether nodes are loading the missing layers, or have yet to choose their layers."""
         directory, facts, spec = self.view(hive.digest)
         directory = directory.focused(hive.digest)
@@ -164,7 +164,7 @@ class ModelLookup:
         shown = self._on_demand.shown_names([card.hive.model for card in cards]) if self._on_demand else {}
         return [replace(card, typed=shown.get(card.hive.model, "")) for card in cards]
 
-    def as_in_ollama(self, cards: list[ModelCard]) -> list[ModelCard]:
+    def with_ollama_names(self, cards: list[ModelCard]) -> list[ModelCard]:
         """Return the cards with the Hugging Face host in their names, where the user originally included it."""
         spelled = self._on_demand.hub_names([card.hive.model for card in cards]) if self._on_demand else {}
         return [replace(card, typed=spelled.get(card.hive.model, card.typed)) for card in cards]

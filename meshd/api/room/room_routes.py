@@ -140,11 +140,11 @@ class RoomRoutes:
         return self._node.metrics()
 
     async def ollama_tags(self, request: Request, _writer: Writer) -> Response:
-        cards = self._lookup.as_in_ollama(await self._lookup.cards(request))
+        cards = self._lookup.with_ollama_names(await self._lookup.cards(request))
         return json_response({"models": [card.tag() for card in under_both_names(cards)]})
 
     async def ollama_ps(self, _request: Request, _writer: Writer) -> Response:
-        cards = self._lookup.as_in_ollama(self._lookup.labelled(self._lookup.served_cards()))
+        cards = self._lookup.with_ollama_names(self._lookup.labelled(self._lookup.served_cards()))
         return json_response({"models": [card.running() for card in cards if card.hive.answers]})
 
     async def ollama_show(self, request: Request, _writer: Writer) -> Response:

@@ -181,14 +181,14 @@ class CopySender:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             try:
-                await self._protect_cached()
+                await self._replicate_cached_conversations()
             finally:
                 self._nursery = None
 
     def stepped(self, run: Run, ran: Ran | MeshdError) -> None:
         """Record the cost of a forward pass, and wake the stage's KV replication task if a transfer is due."""
         if isinstance(ran, Busy):
-            self._drop_reopened()
+            self._close_export_session()
         hop = self._hops.hop(run.session, run.layers)
         if hop is None or self._nursery is None or isinstance(ran, MeshdError):
             return
@@ -204,7 +204,7 @@ class CopySender:
         one.owed_rows += run.n / max(1, ran.batch)
         one.new_rows += run.n
         one.unread_rows = max(0, run.prompt_len - run.start - run.n)
-        if one.feeds and self._is_due(one, run, in_crowd=ran.batch > 1):
+        if one.feeds and self._is_due(one, run, is_batched=ran.batch > 1):
             one.due.set()
 
     def _earlier_standbys(self, hop: HopSession) -> frozenset[NodeId]:
@@ -216,7 +216,7 @@ class CopySender:
         )
         return next(earlier, None) or next(alike, frozenset())
 
-    def _is_due(self, one: _ReplicatedHop, run: Run, *, in_crowd: bool) -> bool:
+    def _is_due(self, one: _ReplicatedHop, run: Run, *, is_batched: bool) -> bool:
         """Return whether a stage's newly computed KV cache entries should be replicated now.
 
         Nothing is sent after a prompt that fits in one step, so that its first token is not delayed. Compute time is
@@ -232,7 +232,7 @@ class CopySender:
             in_short_prompt = run.start < run.prompt_len <= _CAUGHT_UP_LAG_TOKENS
             return has_rows and not in_short_prompt
         took_long = one.owed_ms >= one.slack * self._settings.lag_ms
-        is_worth_a_piece = not in_crowd or one.new_rows >= self._settings.lag_rows
+        is_worth_a_piece = not is_batched or one.new_rows >= self._settings.lag_rows
         return has_rows or (took_long and is_worth_a_piece)
 
     def replicate_now(self) -> None:
@@ -331,10 +331,10 @@ class CopySender:
                     if feed.have < end:
                         one.due.set()
         if engine.info.snapshot_bytes and one.feeds and all(feed.have >= end for feed in one.feeds.values()):
-            await self._send_marks(engine, one)
+            await self._send_breakpoint_snapshots(engine, one)
             behind = one.hop.final - min((feed.snapshot_at for feed in one.feeds.values()), default=one.hop.final)
             if one.unread_rows:
-                due = one.spacing.due_in_prompt(behind, one.unread_rows, engine.info.snapshot_bytes)
+                due = one.spacing.is_due_in_prefill(behind, one.unread_rows, engine.info.snapshot_bytes)
             elif has_experts(engine.info.spec) and any(standby.from_disk for standby in one.feeds):
                 due = one.spacing.due_for_experts_on_disk(behind)
             else:
@@ -345,12 +345,12 @@ class CopySender:
 
     # --- cached conversations -------------------------------------------------------------------------------------------
 
-    def give_way(self, wanted: Transcript) -> None:
+    def close_as_replaced(self, wanted: Transcript) -> None:
         """Interrupt the replication of cached conversations, because a new session is about to open.
 
         The new session may need the temporary session's memory, or the state that is being exported.
         """
-        self._drop_reopened()
+        self._close_export_session()
         for cached in self._cached:
             if cached.is_continued_by(wanted):
                 cached.is_urgent = False
@@ -368,13 +368,15 @@ class CopySender:
         for earlier in list(self._cached):
             if earlier.replicated.hop.layers == hop.layers and earlier.is_continued_by(known):
                 self._cached.remove(earlier)
-        whole = [self._with_epoch(standby) for standby, feed in one.feeds.items() if self._has_enough(one, feed)]
+        whole = [
+            self._with_epoch(standby) for standby, feed in one.feeds.items() if self._is_fully_replicated(one, feed)
+        ]
         cached = _CachedHop(one, hop.reusable, trio.current_time() + self._settings.keep_s, dict.fromkeys(whole, 0))
         cached.is_urgent = not any(known.shared(other.transcript) >= cached.end for other in self._hops)
         self._cached.append(cached)
         self._newly_cached.set()
 
-    def _has_enough(self, one: _ReplicatedHop, feed: _StandbyStream) -> bool:
+    def _is_fully_replicated(self, one: _ReplicatedHop, feed: _StandbyStream) -> bool:
         """Return whether a standby has received enough of a finished stage's state for replication to stop.
 
         Recurrent state is large, so it may lag as it does during decode. No lag is allowed if the stage ran only some
@@ -392,7 +394,7 @@ class CopySender:
         member = self._roster.directory.get(standby.node_id)
         return standby, member.advert.epoch if member else 0
 
-    async def _protect_cached(self) -> None:
+    async def _replicate_cached_conversations(self) -> None:
         """Finish replicating cached conversations, oldest first to preserve their eviction order."""
         while True:
             with trio.move_on_after(_IDLE_POLL_S if self._cached else math.inf):
@@ -428,7 +430,7 @@ class CopySender:
                 cached.tries_left |= {run: 0 if run[0] in whole else left - 1 for run, left in lacking.items()}
             cached.is_urgent = False
         finally:
-            self._drop_reopened()
+            self._close_export_session()
             for standby in list(one.feeds):
                 _close(one, standby)
 
@@ -452,11 +454,11 @@ class CopySender:
                 while feed.have < end and self._reopened is hop:
                     await self._advance(engine, one, standby, feed, end)
         if end and engine.info.snapshot_bytes and self._reopened is hop:
-            await self._send_marks(engine, one)
+            await self._send_breakpoint_snapshots(engine, one)
             await self._send_snapshot(engine, one)
         return [standby for standby, feed in one.feeds.items() if 0 < end <= feed.have]
 
-    def _drop_reopened(self) -> None:
+    def _close_export_session(self) -> None:
         hop = self._reopened
         self._reopened = None
         if hop and not self._hops.entry_of(hop.session) and (engine := self._engine_of(hop)):
@@ -468,7 +470,7 @@ class CopySender:
         member = self._roster.directory.get(standby.node_id)
         return member is not None and member.advert.offer.follows_turns
 
-    async def _send_marks(self, engine: Engine, one: _ReplicatedHop) -> None:
+    async def _send_breakpoint_snapshots(self, engine: Engine, one: _ReplicatedHop) -> None:
         """Send each standby the snapshots of recurrent state that it lacks for cache breakpoints.
 
         Only breakpoints within the standby's replicated tokens are sent. They go before later snapshots, so after a

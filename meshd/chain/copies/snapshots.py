@@ -21,7 +21,7 @@ SNAPSHOT_PIECE_BYTES: Final = 8 * MB
 # A new snapshot should reach the standby before the previous one is this many tokens old. The goal is that a failover
 # replays at most 128 tokens; the margin allows for varying transfer times, and for the sender checking only every 16
 # steps.
-REPLAY_ROWS: Final = 104
+TARGET_REPLAY_TOKENS: Final = 104
 # On a slow link, the pause between snapshots is shortened to keep the latest one at most this many tokens old.
 _TIGHT_REPLAY_ROWS: Final = 120
 # A standby that runs a MoE model from disk gets a snapshot after this many tokens, which in practice means every time
@@ -44,20 +44,20 @@ class SnapshotSpacing:
     """
 
     # A transfer is assumed to last for this many decoded tokens until one has been measured.
-    passed_rows: int = REPLAY_ROWS // 3
+    passed_rows: int = TARGET_REPLAY_TOKENS // 3
     owed_ms: float = 0.0
     fresh: bool = False
     is_timed: bool = False
 
     def due(self, behind_rows: int) -> bool:
-        """Return whether to send a snapshot now, so that it arrives before the last is `REPLAY_ROWS` tokens old.
+        """Return whether to send a snapshot now, so that it arrives before the last is `TARGET_REPLAY_TOKENS` tokens old.
 
         The link stays idle for as long as the last transfer took, unless a shorter pause would meet the replay target.
         """
         rested = 0 if self.fresh else 2 * self.passed_rows
         if rested <= _TIGHT_REPLAY_ROWS:
             rested = min(rested, _TIGHT_REPLAY_ROWS - self.passed_rows)
-        return behind_rows >= max(REPLAY_ROWS - self.passed_rows, rested)
+        return behind_rows >= max(TARGET_REPLAY_TOKENS - self.passed_rows, rested)
 
     def due_for_experts_on_disk(self, behind_rows: int) -> bool:
         """Return whether to send a snapshot to a standby that runs a MoE model from disk.
@@ -68,14 +68,14 @@ class SnapshotSpacing:
         rested = _MOE_SPARE_SPACING_FACTOR * self.passed_rows if self.is_timed and not self.fresh else 0
         return behind_rows >= max(_MOE_SPARE_INTERVAL_TOKENS, rested) or self.due(behind_rows)
 
-    def due_in_prompt(self, behind_rows: int, unread_rows: int, size_bytes: int) -> bool:
+    def is_due_in_prefill(self, behind_rows: int, unread_rows: int, size_bytes: int) -> bool:
         """Return whether to send the next snapshot during prefill.
 
         A snapshot is sent near the end of prefill, to be ready for decode. The engine exports only one piece per chunk,
         so an earlier snapshot is sent only if it will finish by then.
         """
         if unread_rows <= CHUNK_ROWS:
-            return behind_rows >= REPLAY_ROWS
+            return behind_rows >= TARGET_REPLAY_TOKENS
         pieces = -(-size_bytes // SNAPSHOT_PIECE_BYTES)
         in_time = unread_rows > (pieces + 1) * CHUNK_ROWS
         return in_time and self.owed_ms >= _MIN_PREFILL_MS_PER_MB * size_bytes / MB and self.due(behind_rows)

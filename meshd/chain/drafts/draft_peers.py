@@ -34,7 +34,9 @@ _DEFAULT_DRAFT_COST: Final = 0.125  # A draft token is assumed to cost this frac
 _MIN_REMOTE_SPEEDUP: Final = 1.1
 
 
-def ranked_places(directory: Directory, spec: ModelSpec, route: Route, known_s: Mapping[NodeId, float]) -> list[NodeId]:
+def rank_draft_nodes(
+    directory: Directory, spec: ModelSpec, route: Route, known_s: Mapping[NodeId, float]
+) -> list[NodeId]:
     """Return the nodes that could compute draft tokens for a request on ``route``, best first.
 
     ``known_s`` holds the measured seconds per draft token. An accepted draft yields a token after the slowest stage's
@@ -48,7 +50,7 @@ def ranked_places(directory: Directory, spec: ModelSpec, route: Route, known_s: 
     slowest_s = max(stages_s.values(), default=0.0)
     own_claim = directory.me.advert.capability.layer_ms_1 if directory.me else 0.0
 
-    def guess_s(member: Member) -> float:
+    def draft_token_s(member: Member) -> float:
         claim = member.advert.capability.layer_ms_1
         if me in known_s:
             return known_s[me] * (claim / own_claim if claim and own_claim else 1.0) + round_trip_s(member)
@@ -65,7 +67,7 @@ def ranked_places(directory: Directory, spec: ModelSpec, route: Route, known_s: 
 
     own = token_s(me, known_s.get(me, 0.0), 0)
     peers = {
-        node: token_s(node, known_s.get(node) or guess_s(member), member.health.queue_depth)
+        node: token_s(node, known_s.get(node) or draft_token_s(member), member.health.queue_depth)
         for node, member in members.items()
     }
     order = sorted(peers, key=peers.__getitem__)
@@ -135,7 +137,7 @@ class DraftPeers:
 
     def _ranked(self, route: Route, drafters: Mapping[NodeId, ModelDrafter]) -> list[NodeId]:
         known_s = {node: each.time.seconds for node, each in drafters.items()}
-        return ranked_places(self._roster.directory, self._spec, route, known_s)
+        return rank_draft_nodes(self._roster.directory, self._spec, route, known_s)
 
     async def _invite_one(self, nodes: list[NodeId], model: str) -> None:
         for node in nodes:

@@ -117,7 +117,7 @@ class LocalDrafter:
     ) -> None:
         self.engine, self.vocab_size, self.token_of = engine, vocab_size, token_of
         self.time = DraftLatency(engine.info.layer_ms_1 * len(engine.info.layers) / 1000.0)
-        self.closed = self.has_guessed = False
+        self.closed = self.has_drafted = False
 
     def line(self, begin: BeginLine) -> LocalSequence:
         return LocalSequence(self, begin)
@@ -185,7 +185,7 @@ class LocalSequence:
             except NeedRows as error:
                 self._have = min(self._have, error.have)
                 continue
-            self._have, drafter.has_guessed = run.start + run.n, True
+            self._have, drafter.has_drafted = run.start + run.n, True
             # Clamp the token id, because the draft model's vocabulary may be padded to a larger size than the target
             # model's.
             token = min(drafter.token_of(ran.choices[-1]), drafter.vocab_size - 1)

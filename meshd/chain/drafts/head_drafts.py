@@ -52,10 +52,10 @@ class HeadDrafts:
     def heard(self, ids: Sequence[int], reply: Reply) -> None:
         """Score earlier draft tokens against the committed ``ids``, and store the new drafts in ``reply``."""
         for position in range(self._start or len(ids), len(ids)):
-            guess = self._open.pop(position, None)
-            self._tried = _STATS_DECAY * self._tried + (guess is not None)
-            self._right = _STATS_DECAY * self._right + (guess == ids[position])
-            if guess != ids[position]:
+            draft = self._open.pop(position, None)
+            self._tried = _STATS_DECAY * self._tried + (draft is not None)
+            self._right = _STATS_DECAY * self._right + (draft == ids[position])
+            if draft != ids[position]:
                 self._open.clear()
         self.anew = not reply.drafts_follow
         self.guess_s = reply.draft_ms / 1000.0
@@ -68,8 +68,8 @@ class HeadDrafts:
         if (reply.attempt, reply.seq) != self._step:
             return False
         self._draft_tokens = reply.drafts
-        for position, guess in enumerate(reply.drafts, self._start):
-            if self._open.setdefault(position, guess) != guess:
+        for position, draft in enumerate(reply.drafts, self._start):
+            if self._open.setdefault(position, draft) != draft:
                 break
         return True
 

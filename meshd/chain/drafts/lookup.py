@@ -165,11 +165,11 @@ class LookupDrafts:
 
     def _read(self, place: _TextPosition, count: int, ahead: Sequence[int] = ()) -> tuple[int, ...]:
         """Return up to ``count`` draft tokens from ``place``. At the end of the response, the text is assumed to repeat."""
-        guesses: list[int] = []
-        while len(guesses) < count and place.at < len(self._texts[place.text]):
+        draft_tokens: list[int] = []
+        while len(draft_tokens) < count and place.at < len(self._texts[place.text]):
             token, place = self._step(place)
-            guesses.append(ord(token))
-        return tuple(islice(cycle((*guesses, *ahead)), count) if place.text == _ORIGINAL_TEXT else guesses)
+            draft_tokens.append(ord(token))
+        return tuple(islice(cycle((*draft_tokens, *ahead)), count) if place.text == _ORIGINAL_TEXT else draft_tokens)
 
     def _step(self, place: _TextPosition) -> tuple[str, _TextPosition]:
         """Return the draft token at ``place`` (empty at the end of a text) and the next position."""
@@ -217,9 +217,9 @@ class LookupDrafts:
         """Append a generated token to the searched text, and record whether the current match predicted it."""
         self._texts[_ORIGINAL_TEXT] += token
         if match := self._match:
-            guess, behind = self._step(match.place)
-            self._rate(match).count(right=guess == token)
-            if guess == token:
+            draft, behind = self._step(match.place)
+            self._rate(match).count(right=draft == token)
+            if draft == token:
                 self._extend_match(match, behind)
                 return
             self._break_off(match)

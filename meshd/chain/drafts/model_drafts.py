@@ -154,7 +154,7 @@ class ModelDrafts:
         if same < len(given):
             self._tail, self._wanted = given, 0
             self._have = min(self._have, first + same)
-            self._drafted = {at: guess for at, guess in self._drafted.items() if at <= first + same}
+            self._drafted = {at: draft for at, draft in self._drafted.items() if at <= first + same}
             if first + same < self._run_end:
                 self._run.cancel()
         for at, token in enumerate(new, first):
@@ -203,15 +203,15 @@ class ModelDrafts:
         with trio.fail_at(self._silent_at()) as self._silence:
             await line.change(keep, new)
             with self._run:
-                guess = await line.guess()
+                draft = await line.guess()
         if self._run.cancel_called:  # The sequence changed meanwhile, so the result is stale.
             return
-        if guess.compute_ms:
-            self._drafter.time.took(guess.compute_ms / 1000.0)
+        if draft.compute_ms:
+            self._drafter.time.took(draft.compute_ms / 1000.0)
         if end >= len(self._ids):
-            self._drafted[end] = guess.token
+            self._drafted[end] = draft.token
         if end == len(self._ids) + len(self._tail):
-            self._tail.append(guess.token)
+            self._tail.append(draft.token)
         if len(self._ids) + len(self._tail) >= self._wanted:
             self._overdue_at = math.inf
             self._wake()

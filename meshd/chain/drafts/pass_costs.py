@@ -200,9 +200,9 @@ class PassCosts:
         if rows == 1:
             self._learn_row(times, overlapped=overlapped)
         elif longer is not None:
-            self._learn_share(max(0.0, longer - 1.0) / (rows - 1), rows)
+            self._record_token_cost(max(0.0, longer - 1.0) / (rows - 1), rows)
 
-    def _learn_share(self, share: float, rows: int) -> None:
+    def _record_token_cost(self, share: float, rows: int) -> None:
         self._row_cost.many *= 1.0 - _COST_DECAY
         if rows > _MEMORY_BOUND_ROWS:
             self._row_cost.many = _ewma(self._row_cost.many or None, min(share, _HIGH_ROW_COST), _EWMA_WEIGHT_WIDE)
@@ -219,9 +219,9 @@ class PassCosts:
         The value is capped so that it takes two consecutive slow passes to disable such batches.
         """
         known = self._row_cost.wide
-        was_dear = known is not None and known >= _HIGH_ROW_COST
+        was_expensive = known is not None and known >= _HIGH_ROW_COST
         self._row_cost.wide = min(
-            _ewma(known, max(0.0, share), _EWMA_WEIGHT_WIDE), _MAX_ROW_COST if was_dear else _HIGH_ROW_COST
+            _ewma(known, max(0.0, share), _EWMA_WEIGHT_WIDE), _MAX_ROW_COST if was_expensive else _HIGH_ROW_COST
         )
 
     def _learn_row(self, times: _StageTimes, *, overlapped: bool) -> None:
@@ -247,58 +247,62 @@ class PassCosts:
             self._overlapped.approach(times, _EWMA_WEIGHT_OVERLAPPED)
 
     def best(
-        self, chance: float, guess_s: float, *, pipelines: bool, at_exit: bool = False, anew: bool = False
+        self, acceptance_rate: float, guess_s: float, *, pipelines: bool, at_exit: bool = False, anew: bool = False
     ) -> DraftPlan:
-        """Return the fastest plan for draft tokens that have acceptance rate ``chance`` and take ``guess_s`` each.
+        """Return the fastest plan for draft tokens that have acceptance rate ``acceptance_rate`` and take ``guess_s`` each.
 
         Without ``pipelines``, the depth is 1. ``at_exit`` means that an MTP head on the last stage extends its drafts
         after each reply. ``anew`` means that it computes them all before each reply, as older releases do.
         """
-        chance = min(chance, _MAX_ACCEPTANCE_RATE)
-        if self._alone is None or chance < 1.0 - 1.0 / MIN_SPEEDUP:
+        acceptance_rate = min(acceptance_rate, _MAX_ACCEPTANCE_RATE)
+        if self._alone is None or acceptance_rate < 1.0 - 1.0 / MIN_SPEEDUP:
             return NO_DRAFTS
         best, before = DraftPlan(MIN_SPEEDUP), 0.0
         widest = 1 if self._single_rows < 2 else _MAX_UNMEASURED_WIDTH if self._row_cost.share is None else NARROW_ROWS
         for width in range(1, widest + 1):
-            plan = self._windows(self._alone, chance, guess_s, width)
+            plan = self._windows(self._alone, acceptance_rate, guess_s, width)
             deepest = (MAX_DRAFTS + 1) // width  # This depth limit applies only to an MTP head.
             if pipelines and anew:
                 for depth in range(2, deepest + 1):
                     exit_s = (depth * width - 1) * guess_s
                     plan = max(
                         plan,
-                        self._pipelined(self._alone, chance, 0.0, width, first=width, deepest=depth, exit_s=exit_s),
+                        self._pipelined(
+                            self._alone, acceptance_rate, 0.0, width, first=width, deepest=depth, exit_s=exit_s
+                        ),
                     )
             elif pipelines and at_exit:
                 lag_s = width * guess_s
                 plan = max(
                     plan,
-                    self._pipelined(self._alone, chance, guess_s, width, first=width, deepest=deepest, lag_s=lag_s),
+                    self._pipelined(
+                        self._alone, acceptance_rate, guess_s, width, first=width, deepest=deepest, lag_s=lag_s
+                    ),
                 )
             elif pipelines:
                 for first in {1, width} if guess_s else {width}:
-                    plan = max(plan, self._pipelined(self._alone, chance, guess_s, width, first=first))
+                    plan = max(plan, self._pipelined(self._alone, acceptance_rate, guess_s, width, first=first))
             if plan.gain < before and width > 2:
                 break
             best, before = max(best, plan), plan.gain
         is_at_hand = not (guess_s or at_exit)
-        if is_at_hand and self.quiet and chance >= _MIN_WIDE_ACCEPTANCE_RATE:
+        if is_at_hand and self.quiet and acceptance_rate >= _MIN_WIDE_ACCEPTANCE_RATE:
             for width in WIDE_ROWS:
                 if self._pass_s(self._alone, width) <= _MAX_WIDE_PASS_S:
-                    best = max(best, self._windows(self._alone, chance, 0.0, width))
+                    best = max(best, self._windows(self._alone, acceptance_rate, 0.0, width))
         return best if best.gain > MIN_SPEEDUP else NO_DRAFTS
 
-    def _windows(self, alone: _StageTimes, chance: float, guess_s: float, width: int) -> DraftPlan:
-        wait_s = self._wait_s(alone, guess_s, width)
-        tokens = (1.0 - chance**width) / (1.0 - chance)
-        taken_s = wait_s + self._pass_s(alone, width) + (1.0 - chance ** (width - 1)) * self._redo_s(alone)
+    def _windows(self, alone: _StageTimes, acceptance_rate: float, draft_token_s: float, width: int) -> DraftPlan:
+        wait_s = self._wait_s(alone, draft_token_s, width)
+        tokens = (1.0 - acceptance_rate**width) / (1.0 - acceptance_rate)
+        taken_s = wait_s + self._pass_s(alone, width) + (1.0 - acceptance_rate ** (width - 1)) * self._redo_s(alone)
         return DraftPlan(tokens * self._pass_s(alone, 1) / taken_s, width - 1)
 
     def _pipelined(
         self,
         alone: _StageTimes,
-        chance: float,
-        guess_s: float,
+        acceptance_rate: float,
+        draft_token_s: float,
         width: int,
         *,
         first: int,
@@ -313,7 +317,7 @@ class PassCosts:
         """
         times = self._overlapped or alone
         pass_s = self._pass_s(times, width) + exit_s
-        drafting_s = times.drafting_s * self._relative_pass_cost(width) + width * guess_s
+        drafting_s = times.drafting_s * self._relative_pass_cost(width) + width * draft_token_s
         interval_s = max(times.slowest_s * self._relative_pass_cost(width) + exit_s + _STEP_OVERHEAD_S, drafting_s)
         depth = min(math.ceil((pass_s + lag_s) / interval_s - 0.1), MAX_DRAFTS_IN_FLIGHT // width, deepest)
         # If other requests are running, divide the pipeline depth equally among all requests and use only half of this
@@ -324,13 +328,13 @@ class PassCosts:
             return DraftPlan(0.0)
         interval_s = max(interval_s, (pass_s + lag_s) / depth)
         first_s = self._pass_s(times, first) + exit_s
-        taken_s = first_s + chance**first * (pass_s - first_s + interval_s / (1.0 - chance**width))
-        taken_s += self._wait_s(alone, guess_s, first) + (1.0 - 1.0 / width) * self._redo_s(times)
-        return DraftPlan(self._pass_s(alone, 1) / (1.0 - chance) / taken_s, first - 1, width, depth)
+        taken_s = first_s + acceptance_rate**first * (pass_s - first_s + interval_s / (1.0 - acceptance_rate**width))
+        taken_s += self._wait_s(alone, draft_token_s, first) + (1.0 - 1.0 / width) * self._redo_s(times)
+        return DraftPlan(self._pass_s(alone, 1) / (1.0 - acceptance_rate) / taken_s, first - 1, width, depth)
 
-    def _wait_s(self, alone: _StageTimes, guess_s: float, rows: int) -> float:
+    def _wait_s(self, alone: _StageTimes, draft_token_s: float, rows: int) -> float:
         """Return how long a step of ``rows`` tokens must wait for its draft tokens, or infinity if that exceeds the limit."""
-        wait_s = (rows - 1) * guess_s * (1 + self._others)
+        wait_s = (rows - 1) * draft_token_s * (1 + self._others)
         return wait_s if wait_s <= max(MAX_DRAFT_WAIT_S, alone.total_s) else math.inf
 
     def _pass_s(self, times: _StageTimes, rows: int) -> float:
@@ -358,7 +362,9 @@ class PassCosts:
         return 1.0 + (rows - 1) * share * (1 + self._others)
 
 
-def expected_gain(stages_s: Sequence[float], links_s: float, chance: float, guess_s: float, *, at_exit: bool) -> float:
+def expected_gain(
+    stages_s: Sequence[float], links_s: float, acceptance_rate: float, guess_s: float, *, at_exit: bool
+) -> float:
     """Estimate the speedup of speculative decoding on unmeasured stages, assuming CPU costs.
 
     The drafter runs on the lightest stage, or on the last stage if ``at_exit`` is set.
@@ -368,7 +374,7 @@ def expected_gain(stages_s: Sequence[float], links_s: float, chance: float, gues
     drafting = [-1 if at_exit else stages_s.index(min(stages_s))]
     for _ in range(2):  # The cost model treats the first pass as a warm-up.
         costs.learn(trail, sum(stages_s) + links_s, 1, overlapped=False, drafting=drafting)
-    return costs.best(chance, guess_s, pipelines=len(trail) > 1, at_exit=at_exit).gain
+    return costs.best(acceptance_rate, guess_s, pipelines=len(trail) > 1, at_exit=at_exit).gain
 
 
 def _ewma(old: float | None, new: float, weight: float = _EWMA_WEIGHT) -> float:

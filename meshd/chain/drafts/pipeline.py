@@ -81,7 +81,7 @@ class Pipeline:
         self._last_source: Drafts | None = None  # This source proposed the most recently sent drafts.
         self._proposed: Counter[str] = Counter()
         self._missed = False  # This is True if the last measured step contained a rejected draft.
-        self._model_rests_until = 0  # The draft model is paused until the sequence has this many tokens.
+        self._draft_model_paused_until = 0  # The draft model is paused until the sequence has this many tokens.
 
     @property
     def proposed(self) -> int:
@@ -100,14 +100,14 @@ class Pipeline:
         """
         plain = attempt.sent == len(self._steps.ids) - 1 >= self._steps.prompt_len
         if plain and (best := self._best(attempt)):
-            plan, source, chance = best
+            plan, source, acceptance_rate = best
             most = min(plan.window, self._steps.left - 1)
-            guess = source.propose(self._steps.ids, (), most) if most > 0 else ()
-            if most > 0 and source.guess_s and not guess:
+            draft = source.propose(self._steps.ids, (), most) if most > 0 else ()
+            if most > 0 and source.guess_s and not draft:
                 self.waits_until = min(self.waits_until, now + 2 * most * source.guess_s + _DRAFT_WAIT_MARGIN_S)
                 if now < self.waits_until:
                     return False
-            self._add(attempt, guess, source, chance)
+            self._add(attempt, draft, source, acceptance_rate)
         self.waits_until, attempt.skipped = math.inf, False
         return True
 
@@ -123,13 +123,13 @@ class Pipeline:
             return ()
         if not attempt.pipelines or attempt.skipped or attempt.sent < len(ids) or not (best := self._best(attempt)):
             return ()
-        plan, source, chance = best
+        plan, source, acceptance_rate = best
         most = min(plan.width, min(MAX_DRAFTS_IN_FLIGHT, self._steps.left - 1) - len(ahead))
-        if most < 1 or chance * math.prod(attempt.chances) < MIN_STEP_ACCEPTANCE:
+        if most < 1 or acceptance_rate * math.prod(attempt.acceptance_rates) < MIN_STEP_ACCEPTANCE:
             return ()
         # Request drafts even if the pipeline is full, so that they are ready in time.
-        guess = source.propose(ids, ahead, most)
-        return self._add(attempt, guess, source, chance) if len(attempt.unacked) < plan.depth else ()
+        draft = source.propose(ids, ahead, most)
+        return self._add(attempt, draft, source, acceptance_rate) if len(attempt.unacked) < plan.depth else ()
 
     def drafts_wanted(self, attempt: Attempt) -> tuple[int, int]:
         """Return how many draft tokens to request from the MTP head in total, and how many it should return at a time."""
@@ -145,8 +145,8 @@ class Pipeline:
     def verify(self, attempt: Attempt) -> int | None:
         """Check in-flight drafts against the committed tokens. Return the last cancelled step's sequence number, if any."""
         right = 0
-        for guess, token in zip(attempt.guesses, self._steps.ids[attempt.sent :], strict=False):
-            if guess != token:
+        for draft, token in zip(attempt.guesses, self._steps.ids[attempt.sent :], strict=False):
+            if draft != token:
                 break
             right += 1
         self.accepted += right
@@ -158,7 +158,7 @@ class Pipeline:
         if self._head is not None:
             self._head.heard(self._steps.ids, reply)
         if is_wide(reply):
-            self._model_rests_until = len(self._steps.ids) + _DRAFT_MODEL_PAUSE_TOKENS
+            self._draft_model_paused_until = len(self._steps.ids) + _DRAFT_MODEL_PAUSE_TOKENS
         sent = attempt.answered
         if self._sources and attempt.windows and sent is not None and sent.seq == reply.seq:
             attempt.pipelines = attempt.pipelines or all(map(self._pipelines, attempt.nodes))
@@ -192,15 +192,15 @@ class Pipeline:
         best: tuple[DraftPlan, Drafts, float] | None = None
         for source in self._sources if attempt.windows else ():
             is_model = bool(source.guess_s) and source is not self._head
-            if is_model and len(self._steps.ids) < self._model_rests_until:
+            if is_model and len(self._steps.ids) < self._draft_model_paused_until:
                 continue
-            chance = source.chance(self._steps.ids, attempt.guesses)
-            plan = self._plan(attempt, source, chance)
+            acceptance_rate = source.chance(self._steps.ids, attempt.guesses)
+            plan = self._plan(attempt, source, acceptance_rate)
             if plan.gain > (best[0] if best else NO_DRAFTS).gain:
-                best = plan, source, chance
+                best = plan, source, acceptance_rate
         return best
 
-    def _plan(self, attempt: Attempt, source: Drafts, chance: float) -> DraftPlan:
+    def _plan(self, attempt: Attempt, source: Drafts, acceptance_rate: float) -> DraftPlan:
         """Return the fastest plan for sending the draft tokens of ``source``.
 
         An MTP head is tried once per request, because its latency is measured only when it is used.
@@ -208,18 +208,18 @@ class Pipeline:
         is_head = source is self._head
         costs = self._costs[source]
         anew = isinstance(source, HeadDrafts) and source.anew
-        plan = costs.best(chance, source.guess_s, pipelines=attempt.pipelines, at_exit=is_head, anew=anew)
-        untried = is_head and chance > 0.0 and not self._proposed[source.source]
+        plan = costs.best(acceptance_rate, source.guess_s, pipelines=attempt.pipelines, at_exit=is_head, anew=anew)
+        untried = is_head and acceptance_rate > 0.0 and not self._proposed[source.source]
         return max(plan, TRIAL_PLAN) if untried and costs.quiet else plan
 
-    def _add(self, attempt: Attempt, guess: tuple[int, ...], source: Drafts, chance: float) -> tuple[int, ...]:
+    def _add(self, attempt: Attempt, draft: tuple[int, ...], source: Drafts, acceptance_rate: float) -> tuple[int, ...]:
         """Record draft tokens as in flight, up to the first end-of-sequence token, and return the recorded ones.
 
         Nothing is sampled after an end-of-sequence token, so there is no need to run it through the model.
         """
-        if guess := tuple(takewhile(lambda token: token not in self._steps.eos_ids, guess)):
-            attempt.guesses += guess
-            attempt.chances += [chance] * len(guess)
-            self._proposed[source.source] += len(guess)
+        if draft := tuple(takewhile(lambda token: token not in self._steps.eos_ids, draft)):
+            attempt.guesses += draft
+            attempt.acceptance_rates += [acceptance_rate] * len(draft)
+            self._proposed[source.source] += len(draft)
             self._last_source = source
-        return guess
+        return draft

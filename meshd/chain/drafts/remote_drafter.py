@@ -91,11 +91,11 @@ class RemoteSequence:
 
     async def guess(self) -> DraftToken:
         while self._stream is not None and (message := await self._stream.receive()) is not None:
-            guess = DraftToken.read_untrusted(message)
-            if guess.token >= self._drafter.vocab_size:
-                raise BadFrame(f"the draft token {guess.token} is not in the vocabulary")
-            if guess.seq == self._seq:
-                return guess
+            draft = DraftToken.read_untrusted(message)
+            if draft.token >= self._drafter.vocab_size:
+                raise BadFrame(f"the draft token {draft.token} is not in the vocabulary")
+            if draft.seq == self._seq:
+                return draft
         raise LinkLost("the node has stopped drafting tokens")
 
     def close(self, *, failed: bool = False) -> None:
@@ -127,9 +127,9 @@ async def serve_drafts(drafter: LocalDrafter, begin: BeginLine, stream: Stream, 
                     )
                 await line.change(change.keep, change.ids)
                 with trio.CancelScope() as running:
-                    guess = await line.guess()
+                    draft = await line.guess()
                 if not running.cancelled_caught:
-                    await stream.send(guess.message())
+                    await stream.send(draft.message())
     except* MeshdError as errors:
         stream.fail(errors.exceptions[0])
     else:

@@ -57,7 +57,13 @@ from meshd.chain.reuse.warm_routes import WarmRoute
 from meshd.chain.routing.gone import explained
 from meshd.chain.routing.planner import PlannedRoute, Planner
 from meshd.chain.routing.splits import head_layers, serves_parts
-from meshd.chain.steps import RESERVE_TOKENS, gpu_chunk_rows, leading_rows, lone_chunk_rows, window_rows_of
+from meshd.chain.steps import (
+    RESERVE_TOKENS,
+    gpu_chunk_rows,
+    shared_prefill_window_tokens,
+    single_node_chunk_tokens,
+    window_rows_of,
+)
 from meshd.chain.streams import SessionStreams
 from meshd.directory import Directory, Roster
 from meshd.errors import (
@@ -172,36 +178,38 @@ def _nothing() -> None:
     """Do nothing. This is the default stop callback, used until a session is running."""
 
 
-def _penalises_drafts_alike(sampling: Sampling, spec: ModelSpec, directory: Directory) -> bool:
+def _penalties_allow_drafts(sampling: Sampling, spec: ModelSpec, directory: Directory) -> bool:
     """Return whether sampling penalties give the same tokens with and without drafts, on any failover route."""
     # In older releases, the synthetic test model leaves tokens of the same batch out of its repetition penalties, so
     # batching draft tokens would change the output.
     if sampling.needs_history and spec.dtype == "hash":
         return False
-    return _keeps_window(sampling, spec, directory)
+    return _supports_penalty_window(sampling, spec, directory)
 
 
-def _keeps_window(sampling: Sampling, spec: ModelSpec, directory: Directory) -> bool:
+def _supports_penalty_window(sampling: Sampling, spec: ModelSpec, directory: Directory) -> bool:
     """Return whether the penalty window is unset, or supported by every node that serves the model."""
-    return not sampling.penalty_window or all(offer.slides_penalties for offer in directory.offers_of(spec.digest))
+    return not sampling.penalty_window or all(
+        offer.supports_penalty_window for offer in directory.offers_of(spec.digest)
+    )
 
 
 def _chunk_rows(spec: ModelSpec, directory: Directory, route: Route) -> int:
     block_rows = chunk_rows_of(spec.dtype)
     gpus_s: list[float] = []
-    processors_s = [0.0]
+    cpu_times_s = [0.0]
     for hop in route:
         if member := directory.stage(hop):
             can = member.advert.capability
-            times_s = gpus_s if can.gpus and not hop.from_disk else processors_s
+            times_s = gpus_s if can.gpus and not hop.from_disk else cpu_times_s
             times_s.append(can.layer_ms_64 * len(hop.layers) / 1000.0)
     if gpus_s:
         row_bytes = spec.hidden_size * WIRE_BYTES["fp32"]
-        return gpu_chunk_rows(block_rows, gpu_s=max(gpus_s), processor_s=max(processors_s), row_bytes=row_bytes)
+        return gpu_chunk_rows(block_rows, gpu_s=max(gpus_s), processor_s=max(cpu_times_s), row_bytes=row_bytes)
     holders = directory.holders(spec.digest)
     if spec.dtype not in GGUF or len(holders) != 1:
         return block_rows
-    return lone_chunk_rows(block_rows, holders[0].advert.capability.layer_ms_64 * spec.num_layers / 1000.0)
+    return single_node_chunk_tokens(block_rows, holders[0].advert.capability.layer_ms_64 * spec.num_layers / 1000.0)
 
 
 class _RunningSession:
@@ -338,15 +346,15 @@ class Entry:
         if spec is None:
             raise NotReady("this node knows no model yet")
         request = self._checked(request, spec)
-        if request.guided and not _keeps_window(request.sampling, spec, self._parts.roster.directory):
+        if request.guided and not _supports_penalty_window(request.sampling, spec, self._parts.roster.directory):
             # With constrained sampling, older releases ignore the penalty window. Disable it everywhere, so that a
             # failover cannot change the tokens.
             request = replace(request, sampling=structs.replace(request.sampling, penalty_window=0))
         request = replace(request, rank=self._limit.take(request.tenant, time.time()))
         answer = _ResponseStream(self._new_id(), request, spec, observed)
         answer.prefilled(0, 0, ())
-        self._prewarmer.give_way()
-        self._nursery.start_soon(self._run_answer, answer)
+        self._prewarmer.close_as_replaced()
+        self._nursery.start_soon(self._run_request, answer)
         return answer
 
     def prewarm(self, next_turn: NextTurn) -> None:
@@ -414,14 +422,14 @@ class Entry:
     def _new_id(self) -> SessionId:
         return SessionId(f"{self._parts.rng.getrandbits(128):032x}")
 
-    async def _run_answer(self, answer: _ResponseStream) -> None:
+    async def _run_request(self, answer: _ResponseStream) -> None:
         """Run one request, from its first route to its last event."""
         try:
             with answer.scope:
                 if answer.request.sticky:
                     await self._one_session(answer, answer.request, answer.session)
                 else:
-                    await self._session_a_token(answer)
+                    await self._run_stateless(answer)
         except StageUnavailable as error:
             answer.put(explained(error, self._parts.roster.directory, answer.spec.digest))
         except MeshdError as error:
@@ -455,7 +463,7 @@ class Entry:
         core, reason = await self._run_session(answer, request, session, planned)
         answer.put(self._finished(answer, core, planned, reason))
 
-    async def _session_a_token(self, answer: _ResponseStream) -> None:
+    async def _run_stateless(self, answer: _ResponseStream) -> None:
         request = answer.request
         forced, started = request.forced, False
         while True:
@@ -476,7 +484,7 @@ class Entry:
     ) -> tuple[Session, str]:
         """Run one session to its end; raise its error if it fails."""
         parts, spec, began = self._parts, answer.spec, trio.current_time()
-        drafted = request.drafts and _penalises_drafts_alike(request.sampling, spec, parts.roster.directory)
+        drafted = request.drafts and _penalties_allow_drafts(request.sampling, spec, parts.roster.directory)
         offers = (member.advert.offer for hop in planned.hops if (member := parts.roster.directory.get(hop.node_id)))
         # If any stage runs an older release, every stage must prefill earlier responses as plain prompt text, as that
         # release does.
@@ -490,7 +498,7 @@ class Entry:
         chunk_rows = _chunk_rows(spec, parts.roster.directory, planned.hops)
         window_rows = window_rows_of(spec.hidden_size * WIRE_BYTES["fp32"])
         if answer.prefill is not None:
-            window_rows = min(window_rows, leading_rows(chunk_rows, len(planned.hops)))
+            window_rows = min(window_rows, shared_prefill_window_tokens(chunk_rows, len(planned.hops)))
         core = Session(
             session,
             parts.self_id,

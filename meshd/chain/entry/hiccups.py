@@ -27,7 +27,7 @@ _MAX_OUTAGE_S: Final = 60.0
 class _Outage:
     since: float
     stamp: Stamp | None
-    is_hearsay: bool  # This is True if another hop reported the loss, so the entry node may still reach the node.
+    is_peer_reported: bool  # This is True if another hop reported the loss, so the entry node may still reach the node.
     is_over: bool = False
 
 
@@ -36,7 +36,7 @@ class OutageTracker:
 
     def __init__(self, replicas: Replicas, route: Route) -> None:
         self._replicas = replicas
-        self._absences: dict[NodeId, _Outage] = {}
+        self._outages: dict[NodeId, _Outage] = {}
         # This is the route that holds the request's KV cache, with the node replacements that have not been reported to
         # the client yet.
         self._home: Rerouted | None = Rerouted(route, ())
@@ -56,29 +56,29 @@ class OutageTracker:
         """The nodes that this node cannot reach but expects back, each with the time at which it was lost."""
         return {
             node: absence.since
-            for node, absence in self._absences.items()
-            if not absence.is_hearsay and self._may_return(node)
+            for node, absence in self._outages.items()
+            if not absence.is_peer_reported and self._may_return(node)
         }
 
     # --- evidence -----------------------------------------------------------------------------------------------------
 
-    def lost(self, node: NodeId, now: float, *, is_hearsay: bool, was_silent: bool) -> None:
+    def lost(self, node: NodeId, now: float, *, is_peer_reported: bool, was_silent: bool) -> None:
         """Record that a node cannot be reached."""
-        self._absences[node] = _Outage(now, self._replicas.stamp(node), is_hearsay)
+        self._outages[node] = _Outage(now, self._replicas.stamp(node), is_peer_reported)
         self.listen_at = min(self.listen_at, now + RECONNECT_DELAY_S)
-        self._reconnect.lost(node, now, anew=was_silent and not is_hearsay)
+        self._reconnect.lost(node, now, anew=was_silent and not is_peer_reported)
 
     def failed(self, node: NodeId) -> None:
         """Record a definite failure of a node, so that the request never returns to a route through it."""
-        self._absences.pop(node, None)
+        self._outages.pop(node, None)
         self._reconnect.give_up(node)
         if node in self.home:
             self._home = None
 
     def heard(self, node: NodeId, at: float) -> None:
         """Record that traffic arrived from ``node`` at time ``at``, which may end that node's outage."""
-        absence = self._absences.get(node)
-        if absence and not absence.is_hearsay and at >= absence.since + RECONNECT_DELAY_S:
+        absence = self._outages.get(node)
+        if absence and not absence.is_peer_reported and at >= absence.since + RECONNECT_DELAY_S:
             absence.is_over = True
 
     def discount_suspension(self, paused_s: float) -> None:
@@ -92,8 +92,8 @@ class OutageTracker:
         """
         self._went_home = False
         self._reconnect.reset()
-        if self._absences:
-            self._absences = {node: each for node, each in self._absences.items() if node not in _nodes(route)}
+        if self._outages:
+            self._outages = {node: each for node, each in self._outages.items() if node not in _nodes(route)}
         if not self._stands_in(route, swaps):
             self._home = Rerouted(route, () if with_token else swaps)
         elif self._home and with_token and swaps:
@@ -107,15 +107,16 @@ class OutageTracker:
 
         A link between two other hops can be tested only by retrying it, which is done only if no route is working.
         """
-        self._absences = {node: each for node, each in self._absences.items() if now < each.since + _MAX_OUTAGE_S}
+        self._outages = {node: each for node, each in self._outages.items() if now < each.since + _MAX_OUTAGE_S}
         back = {
             node
-            for node, absence in self._absences.items()
-            if absence.is_over or (absence.is_hearsay and not has_route and now >= absence.since + RECONNECT_DELAY_S)
+            for node, absence in self._outages.items()
+            if absence.is_over
+            or (absence.is_peer_reported and not has_route and now >= absence.since + RECONNECT_DELAY_S)
             if self._may_return(node)
         }
         for node in back:
-            del self._absences[node]
+            del self._outages[node]
         self.listen_at = now + _POLL_INTERVAL_S if self.unheard else math.inf
         return back
 
@@ -124,7 +125,7 @@ class OutageTracker:
 
         A working route is abandoned at most once without progress, so that a flapping node cannot stall the request.
         """
-        is_whole_again = not self.home.isdisjoint(back) and self.home.isdisjoint(self._absences)
+        is_whole_again = not self.home.isdisjoint(back) and self.home.isdisjoint(self._outages)
         if not is_whole_again or (has_route and self._went_home):
             return None
         self._went_home = True
@@ -136,7 +137,7 @@ class OutageTracker:
 
     def _may_return(self, node: NodeId) -> bool:
         member = self._replicas.member(node)
-        return member is not None and member.may_return and self._replicas.stamp(node) == self._absences[node].stamp
+        return member is not None and member.may_return and self._replicas.stamp(node) == self._outages[node].stamp
 
     def _stands_in(self, route: Route, swaps: tuple[Swap, ...]) -> bool:
         """Return whether ``route`` is only a temporary substitute for the route that holds the KV cache.
@@ -144,7 +145,7 @@ class OutageTracker:
         That is the case if every replaced node is expected back, and its layers now run from disk with bit-identical
         results.
         """
-        if not self._absences or not any(hop.from_disk for hop in route):
+        if not self._outages or not any(hop.from_disk for hop in route):
             return False
         left_behind = self.home - _nodes(route)
         is_alike = all(swap.from_disk and swap.exact for swap in swaps)

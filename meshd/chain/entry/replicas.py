@@ -116,7 +116,7 @@ class LoadingPace:
         )
 
 
-def unguided_exits(directory: Directory, layers: LayerRange) -> set[NodeId]:
+def exits_without_constrained_sampling(directory: Directory, layers: LayerRange) -> set[NodeId]:
     """Return the nodes that could be the exit stage for ``layers``, but do not support constrained sampling."""
     offers = ((node, member.advert.offer) for node, member in directory.members.items())
     return {
@@ -128,7 +128,7 @@ def unguided_exits(directory: Directory, layers: LayerRange) -> set[NodeId]:
 
 def nodes_without_vision(directory: Directory) -> set[NodeId]:
     """Return the nodes whose release does not support image inputs."""
-    return {node for node, member in directory.members.items() if not member.advert.offer.takes_pictures}
+    return {node for node, member in directory.members.items() if not member.advert.offer.accepts_images}
 
 
 class DirectoryReplicas:
@@ -150,7 +150,7 @@ class DirectoryReplicas:
         answers: bool = False,
         pictures: bool = False,
     ) -> None:
-        self._guided, self._answers, self._pictures = guided, answers, pictures
+        self._guided, self._answers, self._images = guided, answers, pictures
         self._planner = planner
         self._directory = directory
         self._digest = digest
@@ -164,10 +164,12 @@ class DirectoryReplicas:
         self, layers: LayerRange, *, avoid: Collection[NodeId], arith: str, now: float, spares: bool = False
     ) -> Route | None:
         if self._guided:
-            avoid = {*avoid, *unguided_exits(self._directory(), layers)}
-        if self._pictures:
+            avoid = {*avoid, *exits_without_constrained_sampling(self._directory(), layers)}
+        if self._images:
             avoid = {*avoid, *nodes_without_vision(self._directory())}
-        released = {node for node in self._directory().members if self._misreads(node)}.difference(avoid)
+        released = {
+            node for node in self._directory().members if self._prefills_responses_differently(node)
+        }.difference(avoid)
         if released and (found := self.replace(layers, avoid={*avoid, *released}, arith=arith, now=now)):
             return found
         plan = partial(
@@ -243,7 +245,7 @@ class DirectoryReplicas:
         member = self._directory().get(node)
         return member is not None and member.advert.offer.follows_turns
 
-    def _misreads(self, node: NodeId) -> bool:
+    def _prefills_responses_differently(self, node: NodeId) -> bool:
         member = self._directory().get(node) if self._answers else None
         # The synthetic test model ("hash") is exempt, because its results are the same for prefilled and decoded
         # tokens.
@@ -281,7 +283,9 @@ class DirectoryReplicas:
         return self._arith_of(member)
 
     def _arith_of(self, member: Member) -> str:
-        return member.advert.offer.arith + (" in blocks" if self._misreads(member.node_id) else "")
+        return member.advert.offer.arith + (
+            " in blocks" if self._prefills_responses_differently(member.node_id) else ""
+        )
 
     def _remember(self, route: Route) -> None:
         self._ariths.update({(hop.node_id, hop.from_disk): self.arith(hop) for hop in route})

@@ -33,7 +33,7 @@ class RequestClock:
     def remaining_s(self, now: float) -> float:
         return self.ends_at - now
 
-    def no_stall(self, now: float) -> None:
+    def reset_stall_timer(self, now: float) -> None:
         """Reset the stall timeout, because the request made progress or is legitimately waiting."""
         self.computed_at = now
 

@@ -87,7 +87,7 @@ class Rerouter:
         # The entry node cannot reach these nodes, but the adjacent hop has not reported them lost yet.
         self._refused: set[NodeId] = set()
         # Nodes that are at capacity are retried until this time, which is reset for each token.
-        self._place_by = math.inf
+        self._capacity_deadline = math.inf
         # This is True if a hop has reported since the last retry that it is only temporarily full.
         self._passing = False
 
@@ -98,7 +98,9 @@ class Rerouter:
         for node in nodes:
             self._replacements.lost(node, why, reporter, now)
             if why in _NETWORK_FAILURES:
-                self.hiccups.lost(node, now, is_hearsay=reporter != self._self, was_silent=why is LossReason.SILENT)
+                self.hiccups.lost(
+                    node, now, is_peer_reported=reporter != self._self, was_silent=why is LossReason.SILENT
+                )
             else:
                 self.hiccups.failed(node)
         if self.stuck:
@@ -115,7 +117,7 @@ class Rerouter:
     def record_temporary_shortage(self, now: float) -> None:
         """Record a hop's report that it is only temporarily full."""
         self._passing = True
-        self._clock.no_stall(now)
+        self._clock.reset_stall_timer(now)
 
     def record_resend(self) -> None:
         """Clear the blocked failover and the resend timer, because the outstanding messages are being sent again."""
@@ -142,7 +144,7 @@ class Rerouter:
     def next_token(self) -> None:
         """Reset the retry state, which applies to one token at a time."""
         self._replacements.next_token()
-        self._place_by = math.inf
+        self._capacity_deadline = math.inf
         self._resent = False
         self._refused.clear()
 
@@ -159,7 +161,7 @@ class Rerouter:
         """
         found = self._replacements.beside(route, slow, reason, now)
         for swap in found.swaps if found and reason == "silent" else ():
-            self.hiccups.lost(swap.source, now, is_hearsay=False, was_silent=True)
+            self.hiccups.lost(swap.source, now, is_peer_reported=False, was_silent=True)
         return found
 
     def restored_home_route(self, now: float) -> Rerouted | None:
@@ -196,7 +198,7 @@ class Rerouter:
         """
         reason = _REASONS[why]
         if self._replacements.full(route, bad, now):
-            return self._wait_for_room(route, bad, reason, missing, now)
+            return self._wait_for_capacity(route, bad, reason, missing, now)
         if any(map(self._replicas.pending, missing)) or self._replacements.awaits_spares(missing):
             self.stuck = BlockedFailover(bad, reason, now + VERIFICATION_WAIT_S, now + RETRY_S)
         elif self.hiccups.expects_reconnect(missing, now):
@@ -217,11 +219,11 @@ class Rerouter:
         if now >= stuck.until and not may_come:
             return self._unavailable(route, stuck.bad, found.missing, now, pending=stuck.pending)
         if stuck.until <= now < stuck.until + self._spare_start_s(found.missing):
-            self._clock.no_stall(now)
+            self._clock.reset_stall_timer(now)
         self.stuck = replace(stuck, again_at=now + RETRY_S)
         return None
 
-    def _wait_for_room(
+    def _wait_for_capacity(
         self, route: Route, bad: frozenset[NodeId], reason: str, missing: tuple[LayerRange, ...], now: float
     ) -> MeshdError | None:
         """Handle a failover in which all replicas are full, by resending the step shortly so that a hop queues it."""
@@ -230,14 +232,14 @@ class Rerouter:
             steps.shorten(self._context())
             if steps.finished:
                 return None
-        patience_s = max(SLOT_WAIT_S, self._clock.stall_s - SLOT_WAIT_S) if steps.begun else SLOT_WAIT_S
-        self._place_by = min(math.inf if self._passing else self._place_by, now + patience_s)
+        timeout_s = max(SLOT_WAIT_S, self._clock.stall_s - SLOT_WAIT_S) if steps.begun else SLOT_WAIT_S
+        self._capacity_deadline = min(math.inf if self._passing else self._capacity_deadline, now + timeout_s)
         again_s = RETRY_S if self._passing and not steps.queues else SLOT_RETRY_S
         steps.queues = True
         self._passing = False
-        if now + again_s > self._place_by and not self.hiccups.expects_reconnect(missing, now):
+        if now + again_s > self._capacity_deadline and not self.hiccups.expects_reconnect(missing, now):
             return self._unavailable(route, bad, missing, now, pending=False)
-        self.stuck = BlockedFailover(bad, reason, self._place_by, now + again_s)
+        self.stuck = BlockedFailover(bad, reason, self._capacity_deadline, now + again_s)
         return None
 
     def _unavailable(

@@ -25,8 +25,8 @@ from meshd.chain.entry.replicas import (
     LoadingPace,
     arriving,
     awaits_placement,
+    exits_without_constrained_sampling,
     nodes_without_vision,
-    unguided_exits,
 )
 from meshd.chain.entry.rerouter import RETRY_S, VERIFICATION_WAIT_S
 from meshd.chain.request import GenerationRequest
@@ -88,12 +88,12 @@ class RouteChooser:
     """Chooses the initial route for each request that this node coordinates."""
 
     def __init__(
-        self, roster: Roster, planner: Planner, served: ServedModel, guessing: Callable[[], DraftEstimate]
+        self, roster: Roster, planner: Planner, served: ServedModel, draft_estimate: Callable[[], DraftEstimate]
     ) -> None:
         self._roster = roster
         self._planner = planner
         self._served = served
-        self._drafting = guessing
+        self._drafting = draft_estimate
         self._pace = LoadingPace()
         self._admission = AdmissionWait()
         self.warm = WarmRoutes(roster)
@@ -114,7 +114,7 @@ class RouteChooser:
                 awaits_replica = self._admission.should_wait(self._roster.directory, spec.digest, planned.hops, now)
                 if now >= admitted_by or not awaits_replica:
                     self.warm.note_choice(request, planned.hops)
-                    return self._with_able_nodes(planned, request, spec, now)
+                    return self._with_required_features(planned, request, spec, now)
             except StageUnavailable as gap:
                 self._wait_or_raise(spec, wait, gap, now, proven_by=proven_by)
             await trio.sleep(RETRY_S)
@@ -203,11 +203,11 @@ class RouteChooser:
             chunk_rows=chunk_rows_of(spec.dtype),
             stride=local.stride,
             head_layers=head_layers(spec),
-            guessing=self._drafting() if request.drafts else DraftEstimate(),
+            draft_estimate=self._drafting() if request.drafts else DraftEstimate(),
             cached=cached,
         )
 
-    def _with_able_nodes(
+    def _with_required_features(
         self, planned: PlannedRoute, request: GenerationRequest, spec: ModelSpec, now: float
     ) -> PlannedRoute:
         """Return ``planned``, or another route if a node's version lacks what the request needs. Raises StageUnavailable."""
@@ -217,7 +217,7 @@ class RouteChooser:
             needed = planned.hops
             lacks = "image input"
         elif request.guided:
-            too_old = unguided_exits(directory, spec.whole)
+            too_old = exits_without_constrained_sampling(directory, spec.whole)
             needed = planned.hops[-1:]
             lacks = "structured output, forced tool calls, logit_bias, min_tokens and prompt logprobs"
         else:

@@ -386,7 +386,7 @@ class Session:
             prompt_rows = confirmed - self._window.acked if self._window.is_in_prefill else 0
             self._timings.computed(attempt.route, reply.trail, prompt_rows)
         self._window.confirm(confirmed, attempt)
-        self._clock.no_stall(now)
+        self._clock.reset_stall_timer(now)
         if attempt is self._current and not (attempt.dead or reply.choices):
             self._rerouter.record_chunk(attempt)
         self._progress(now)
@@ -416,7 +416,7 @@ class Session:
     def _progressed(self, progress: Progress, source: NodeId, now: float) -> None:
         place = (source, progress.layers)
         if self._caches.fetches(place, now):
-            self._clock.no_stall(now)
+            self._clock.reset_stall_timer(now)
         attempt = self._attempts.get(progress.attempt)
         if attempt is None or progress.seq != attempt.oldest():
             return
@@ -427,7 +427,7 @@ class Session:
         is_in_engine = progress.phase in _IN_ENGINE
         has_ticked = progress.tick != before.tick
         if progress.have > before.have or (is_in_engine and has_ticked):
-            self._clock.no_stall(now)
+            self._clock.reset_stall_timer(now)
         if (before.phase, before.have) != (progress.phase, progress.have):
             self._progress(now)
         if progress.backlog and is_in_engine and attempt is self._current:
@@ -442,7 +442,7 @@ class Session:
 
     def _take(self, taken: list[Choice], attempt: Attempt | None, reply: Reply, now: float) -> list[Effect]:
         effects = [*self._verify(attempt or self._current), Emit(tuple(taken))]
-        self._clock.no_stall(now)
+        self._clock.reset_stall_timer(now)
         if attempt is not None and not attempt.dead:
             effects += self._adopt(attempt, reply, len(taken), now)
         elif attempt is not None:

@@ -98,16 +98,16 @@ class StepWindow:
     def send_speculative(self, attempt: Attempt, now: float) -> list[Send]:
         """Return the speculative steps that may follow those in flight."""
         sends = []
-        while guess := self._pipeline.follow(attempt):
-            sends.append(self._send(attempt, attempt.sent + len(attempt.guesses) - len(guess), 0, now))
+        while draft := self._pipeline.follow(attempt):
+            sends.append(self._send(attempt, attempt.sent + len(attempt.guesses) - len(draft), 0, now))
         return sends
 
     def _send(self, attempt: Attempt, start: int, n: int, now: float) -> Send:
         remaining_s = min(MAX_STEP_TIMEOUT_S, self._expires - now)
-        guess = tuple(attempt.guesses)
+        draft = tuple(attempt.guesses)
         drafts, width = self._pipeline.drafts_wanted(attempt)
         step = self._steps.step(
-            attempt.number, attempt.route, start, n, remaining_s, guess=guess, drafts=drafts, draft_width=width
+            attempt.number, attempt.route, start, n, remaining_s, guess=draft, drafts=drafts, draft_width=width
         )
         attempt.record(step, now)
         return Send(attempt.route[0].node_id, step)

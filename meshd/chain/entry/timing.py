@@ -33,7 +33,7 @@ _MAX_DECODE_SAMPLES: Final = 64
 PROGRESS_POLL_DELAY_S: Final = 0.3
 PROGRESS_POLL_INTERVAL_S: Final = 0.25
 # The hedge delay is capped at the request's remaining time divided by this number, to leave time for further tries.
-TRIES_LEFT: Final = 4
+HEDGE_TIME_DIVISOR: Final = 4
 
 
 class HedgeTimer:
@@ -83,7 +83,7 @@ class HedgeTimer:
         chunk should end.
         """
         excused_s = min(BACKLOG_FACTOR * backlog_s, chunk_ends_at - self.progress_at)
-        wait_s = min(self._wait_s(rows, left_s) + excused_s, left_s / TRIES_LEFT)
+        wait_s = min(self._wait_s(rows, left_s) + excused_s, left_s / HEDGE_TIME_DIVISOR)
         self.hedge_at = max(self.hedge_at, self.progress_at + wait_s)
 
     def suspected(self, now: float, rows: int, left_s: float) -> None:
@@ -111,7 +111,7 @@ class HedgeTimer:
         """
         limit_s = max(MIN_HEDGE_DELAY_S, HEDGE_FACTOR * (self.step_s + rows * self.row_s)) * factor
         next_s = self.step_s + min(rows, CHUNK_ROWS) * self.row_s
-        return min(limit_s, max(MIN_HEDGE_DELAY_S, next_s, left_s / TRIES_LEFT)) + self.guesses * self.step_s
+        return min(limit_s, max(MIN_HEDGE_DELAY_S, next_s, left_s / HEDGE_TIME_DIVISOR)) + self.guesses * self.step_s
 
 
 # --- where the time went ----------------------------------------------------------------------------------------------

@@ -74,12 +74,14 @@ class HeldSteps:
     confirmed yet.
     """
 
-    __slots__ = ("_guess", "have", "sure")
+    __slots__ = ("_draft_tokens", "have", "sure")
 
     def __init__(self) -> None:
         self.have = 0
         self.sure = 0
-        self._guess: tuple[int, ...] = ()  # These are the last step's draft tokens, which end at position ``have``.
+        self._draft_tokens: tuple[
+            int, ...
+        ] = ()  # These are the last step's draft tokens, which end at position ``have``.
 
     def reaches(self, step: Step) -> bool:
         """Return whether the KV cache is valid for all tokens before ``step``. Rejected draft tokens are discarded."""
@@ -87,14 +89,14 @@ class HeldSteps:
         known_from = final - len(step.recent)
         while self.sure < min(self.have, final):
             at = self.sure
-            if at < known_from or step.recent[at - known_from] != self._guess[at - self.have]:
+            if at < known_from or step.recent[at - known_from] != self._draft_tokens[at - self.have]:
                 self.lost(at)
                 break
             self.sure += 1
         if not step.speculative:
             return self.have >= step.start
-        assumed, first = step.guess[: step.start - final], final - (self.have - len(self._guess))
-        same = not assumed or (first >= 0 and self._guess[first : first + len(assumed)] == assumed)
+        assumed, first = step.guess[: step.start - final], final - (self.have - len(self._draft_tokens))
+        same = not assumed or (first >= 0 and self._draft_tokens[first : first + len(assumed)] == assumed)
         return same and self.sure <= step.start <= self.have
 
     def confirmed(self, ids: bytes) -> int:
@@ -102,23 +104,23 @@ class HeldSteps:
 
         This is needed because no later step confirms the last draft tokens of a response.
         """
-        drafts = self._guess[len(self._guess) - (self.have - self.sure) :]
+        drafts = self._draft_tokens[len(self._draft_tokens) - (self.have - self.sure) :]
         return self.sure + same_ids(struct.pack(f"<{len(drafts)}i", *drafts), ids[4 * self.sure :])
 
     def ran(self, step: Step) -> None:
         """Record that the engine has computed the tokens of ``step``."""
-        self.have, self._guess = step.end, step.guess
+        self.have, self._draft_tokens = step.end, step.guess
         self.sure = step.end - len(step.guess)
 
     def filled(self, end: int) -> None:
         """Record that the committed tokens up to position ``end`` are in the KV cache, and discard any later positions."""
         self.have = self.sure = end
-        self._guess = ()
+        self._draft_tokens = ()
 
     def lost(self, have: int) -> None:
         """Record that the KV cache now holds at most ``have`` valid token positions."""
         if have < self.have:
-            self._guess = self._guess[: max(0, have - (self.have - len(self._guess)))]
+            self._draft_tokens = self._draft_tokens[: max(0, have - (self.have - len(self._draft_tokens)))]
             self.have, self.sure = have, min(self.sure, have)
 
 
@@ -206,7 +208,7 @@ class HopSession:
         self.standbys: Route = ()  # These nodes hold the replicated KV cache. Changes are reported to the entry node.
         # This many tokens may be restorable from a replicated KV cache. The value is reset after the first attempt to
         # restore them.
-        self.copy_ends = 0
+        self.restorable_tokens = 0
         self._announced: Route = ()  # These standbys were last reported to the entry node.
         # This is the id of the pending engine call that restores a replicated KV cache, if any.
         self._restoring: int | None = None
@@ -606,7 +608,7 @@ class HopSession:
                 self._queue.popleft()
                 effects.append(Send(self.entry, Skipped(self.session, *item.step.key), item.source))
             elif not self._held.reaches(item.step):
-                if self._want is None and self.copy_ends > self.have:
+                if self._want is None and self.restorable_tokens > self.have:
                     effects.append(self._take_over(item.step))
                 elif self._want is None:
                     effects += self._want_rows(item.step.key, item.source, item.step.plan.origin, item.step.start, now)
@@ -651,7 +653,7 @@ class HopSession:
         return drawn and self._held.reaches(step)
 
     def _take_over(self, step: Step) -> TakeOver:
-        self._restoring, self.copy_ends = next(self._tickets), 0
+        self._restoring, self.restorable_tokens = next(self._tickets), 0
         ask = Restore(
             self.session,
             self.layers,

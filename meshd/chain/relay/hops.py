@@ -435,7 +435,7 @@ class HopTable:
             hop.begun(state.begun.pop(step.layers, 0))
             hop.transcript = state.transcript
         if step.attempt > hop.attempt:
-            hop.copy_ends = self.copied(step.session, step.layers)
+            hop.restorable_tokens = self.copied(step.session, step.layers)
             state.queues = step.plan.queues
             self._retire_overlapped(state, step)
             _stop_unused_spares(state, step)
@@ -536,7 +536,7 @@ class HopTable:
             going = self._longest_silent(now, computing=steps_wait)
             if not going:
                 rivals = [other for other, state in self._sessions.items() if state.computing or not steps_wait]
-                if (last := self._last_after(session, rank, rivals)) is None:
+                if (last := self._preemption_victim(session, rank, rivals)) is None:
                     break
                 going = [last]
                 effects += self._preempt(last)
@@ -559,7 +559,7 @@ class HopTable:
         ]
         if going := self._longest_silent(now, beside=state):
             effects = self._forget(going)
-        elif last := self._last_after(job.session, state.rank, holders):
+        elif last := self._preemption_victim(job.session, state.rank, holders):
             effects = [*self._preempt(last), Forget(last, self._sessions[last].computed())]
         elif holders and state.rank:
             return self._wait(job, hop, detail, now)
@@ -591,7 +591,7 @@ class HopTable:
             allowed.append(effect)
         return allowed
 
-    def _last_after(self, session: SessionId, rank: int, others: Iterable[SessionId]) -> SessionId | None:
+    def _preemption_victim(self, session: SessionId, rank: int, others: Iterable[SessionId]) -> SessionId | None:
         """Return the lowest-priority session of ``others`` if its priority is below that of ``session``, else None."""
         last = max((Priority(self._sessions[other].rank, other) for other in others), default=None)
         if rank and last is not None and last > Priority(rank, session):

@@ -24,7 +24,7 @@ from meshd.errors import BadTensor, Busy, GrammarFailed, MeshdError, NeedRows, R
 from meshd.inference.engine import Computed, Engine, Opening, Ran, Restore, Run
 from meshd.inference.served import ServedModel
 from meshd.signals import Signal
-from meshd.vocabulary import FIRST_SPARE, LayerRange, ModelSpec, NodeId, Route, SessionId
+from meshd.vocabulary import FIRST_SPARE_GENERATION, LayerRange, ModelSpec, NodeId, Route, SessionId
 
 # The stages' timeouts are checked at this interval while any session exists. It can be coarse because those timeouts
 # last seconds.
@@ -261,7 +261,7 @@ class Relay:
             return
         with scope:
             try:
-                if isinstance(job, Begin) and job.generation >= FIRST_SPARE:
+                if isinstance(job, Begin) and job.generation >= FIRST_SPARE_GENERATION:
                     outcome = await self._open_spare(job)
                 else:
                     outcome = await self._ask_engine(job)

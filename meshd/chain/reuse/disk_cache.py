@@ -102,10 +102,10 @@ class DiskCache:
         *,
         tenants: Callable[[], Collection[str]],
         mesh: Callable[[], str],
-        is_deleted: Callable[[str, bool], bool] = lambda _digest, _is_rehearsal: False,
+        is_deleted: Callable[[str, bool], bool] = lambda _digest, _is_synthetic: False,
     ) -> None:
         self._folder = folder
-        self._only_instructions = most_bytes is None
+        self._only_system_prompts = most_bytes is None
         self._most_bytes = AUTO_BYTES if most_bytes is None else most_bytes
         self._tenants = tenants
         self._mesh = mesh
@@ -134,7 +134,7 @@ class DiskCache:
             return
         with contextlib.suppress(OSError):  # A disk error is ignored here, because the first write will report it.
             self._files = await trio.to_thread.run_sync(disk.scan, self._folder, limiter=self._disk)
-            if self._only_instructions:
+            if self._only_system_prompts:
                 self._most_bytes = await trio.to_thread.run_sync(_auto_bytes, self._folder, limiter=self._disk)
         await self._tidy()
         while self._most_bytes:
@@ -168,7 +168,7 @@ class DiskCache:
 
         Conversations are deleted with their API key, so a node stores only those of keys that it knows.
         """
-        if self._only_instructions and transcript.end > transcript.instructions:
+        if self._only_system_prompts and transcript.end > transcript.instructions:
             return False
         return transcript.tenant in keys or transcript.tenant.startswith(LOCAL_USER)
 
@@ -277,13 +277,13 @@ class DiskCache:
         info = unsaved.engine.info
         instructions = unsaved.transcript.instructions // BLOCK_TOKENS * BLOCK_TOKENS
         has_question = unsaved.transcript.instructions < unsaved.transcript.prompt_len
-        if self._only_instructions and instructions >= thresholds.SAVE_TOKENS and has_question:
+        if self._only_system_prompts and instructions >= thresholds.SAVE_TOKENS and has_question:
             kept = unsaved.transcript.up_to(instructions)
             kept.mark(instructions)
             self._queue(replace(unsaved, transcript=kept))
-        elif self._most_bytes and not self._only_instructions:
+        elif self._most_bytes and not self._only_system_prompts:
             self._queue(unsaved)
-        elif (took_s := unsaved.transcript.prompt_len * info.prompt_row_s(unsaved.layers)) >= SUGGEST_CACHE_S:
+        elif (took_s := unsaved.transcript.prompt_len * info.prefill_s_per_token(unsaved.layers)) >= SUGGEST_CACHE_S:
             token_bytes = in_kv_type(info.spec, info.spec.kv_bytes_per_token_layer) * len(unsaved.layers)
             size_bytes = have * token_bytes + _snapshots_bytes(unsaved)
             size_mb = -(-4 * size_bytes // MB)
@@ -307,7 +307,7 @@ class DiskCache:
                 f"between requests, and {_MAX_QUEUED_SAVES} were waiting for that. Their next turns queue them again"
             )
 
-    def give_way(self, engine: Engine) -> None:
+    def close_as_replaced(self, engine: Engine) -> None:
         """Interrupt a save, because a new session may need its memory or the state being saved."""
         if self._saving is engine:
             self._saving = None
@@ -324,9 +324,9 @@ class DiskCache:
         now = time.time()
         await self._touch(self._files_of(engine, unsaved.layers), unsaved.transcript, now)
         saved = _reach(self._chain(engine, unsaved.layers, unsaved.transcript))
-        has_grown = unsaved.transcript.end - saved >= thresholds.APPEND_TOKENS and not self._only_instructions
+        has_grown = unsaved.transcript.end - saved >= thresholds.APPEND_TOKENS and not self._only_system_prompts
         is_wanted = self._pays.get(self._kind(engine), True) and self._may_keep(unsaved.transcript, self._keys())
-        if not (is_wanted and (has_grown or self._lacking_marks(unsaved))):
+        if not (is_wanted and (has_grown or self._unsaved_breakpoints(unsaved))):
             return True
         if not unsaved.idle():
             return False
@@ -346,7 +346,7 @@ class DiskCache:
     def _kind(self, engine: Engine) -> str:
         return f"{self._arithmetic(engine)} {engine.info.spec.digest}"
 
-    def _lacking_marks(self, unsaved: Unsaved) -> list[int]:
+    def _unsaved_breakpoints(self, unsaved: Unsaved) -> list[int]:
         """Return the token positions of the prompt cache breakpoints whose state cannot yet be restored from disk."""
         files = self._files_of(unsaved.engine, unsaved.layers)
         transcript = unsaved.transcript
@@ -470,7 +470,7 @@ class DiskCache:
         began = trio.current_time()
         await trio.to_thread.run_sync(lambda: sum(map(len, file.pieces())), limiter=self._disk)
         reading_s = trio.current_time() - began
-        computing_s = (file.span.end - file.span.start) * unsaved.engine.info.prompt_row_s(unsaved.layers)
+        computing_s = (file.span.end - file.span.start) * unsaved.engine.info.prefill_s_per_token(unsaved.layers)
         if reading_s * MIN_SPEEDUP <= computing_s:
             return True
         name = unsaved.engine.info.spec.name

@@ -84,10 +84,10 @@ class SpanFetch:
         self._restored = start
         self._restoring = trio.Lock()
         self._here = here
-        self._is_side_by_side = not info.snapshot_bytes and _can_fetch_in_parallel(parts, here)
+        self._is_parallel = not info.snapshot_bytes and _can_fetch_in_parallel(parts, here)
         self._span = max(BLOCK_TOKENS, SPAN_BYTES // token_bytes(info.spec, layers))
         self._grace_s = min(
-            STALL_S, max(thresholds.FETCH_S, GRACE_FRACTION * info.prompt_row_s(layers) * (end - start))
+            STALL_S, max(thresholds.FETCH_S, GRACE_FRACTION * info.prefill_s_per_token(layers) * (end - start))
         )
         self._due = math.inf
         self._race = trio.CancelScope()
@@ -108,7 +108,7 @@ class SpanFetch:
         with self._race:
             async with trio.open_nursery() as nursery:
                 for part, place in self._parts:
-                    if self._is_side_by_side:
+                    if self._is_parallel:
                         nursery.start_soon(self._bring, bring, part, place)
                     elif self.end > self._restored:
                         await self._bring(bring, part, place)
@@ -150,13 +150,13 @@ class SpanFetch:
 
         Returns False if no more data is needed for this range.
         """
-        self._due += (have - self.have[part]) * self._info.prompt_row_s(part)
+        self._due += (have - self.have[part]) * self._info.prefill_s_per_token(part)
         self.have[part] = have
         self._wake()
-        if self._is_side_by_side and self.reached >= self._restored + self._span:
+        if self._is_parallel and self.reached >= self._restored + self._span:
             await self._restore_span()
         self._reset_deadline()
-        while self._is_side_by_side and self.reached + self._span < have < self.end:
+        while self._is_parallel and self.reached + self._span < have < self.end:
             await self._advanced.wait()
         return have < self.end or bool(self._info.snapshot_bytes)
 

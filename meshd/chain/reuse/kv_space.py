@@ -56,22 +56,24 @@ class KvSpace:
 
     def keeps(self, route: Route, cached: int) -> bool:
         """Return whether ``route``, which already holds the chat's first ``cached`` tokens, has memory for the remainder."""
-        is_wasteful = any(self._share_with(node, cached) > _MAX_USAGE_TO_STAY_SPLIT for node in self._with_parts(route))
-        return not is_wasteful and all(self._share_with(hop.node_id, cached) <= 1.0 for hop in route)
+        is_wasteful = any(
+            self._usage_after_turn(node, cached) > _MAX_USAGE_TO_STAY_SPLIT for node in self._with_parts(route)
+        )
+        return not is_wasteful and all(self._usage_after_turn(hop.node_id, cached) <= 1.0 for hop in route)
 
     def is_wasted_by(self, route: Route) -> bool:
         """Return whether ``route`` would take too much KV memory on a node that computes only some of its layers for it."""
-        return any(self._share_with(node) > MAX_USAGE_TO_SPLIT for node in self._with_parts(route))
+        return any(self._usage_after_turn(node) > MAX_USAGE_TO_SPLIT for node in self._with_parts(route))
 
     def full_nodes(self) -> set[NodeId]:
         """Return the nodes on which this chat would evict an active one."""
-        return {node for node in self.loads if self._share_with(node) > 1.0}
+        return {node for node in self.loads if self._usage_after_turn(node) > 1.0}
 
     def _with_parts(self, route: Route) -> set[NodeId]:
         members = ((hop, member) for hop in route if (member := self.directory.get(hop.node_id)))
         return {hop.node_id for hop, member in members if hop.layers != member.advert.offer.layers}
 
-    def _share_with(self, node: NodeId, cached: int = 0) -> float:
+    def _usage_after_turn(self, node: NodeId, cached: int = 0) -> float:
         """Return the fraction of a node's KV memory that would be in use after this turn."""
         load = self.loads.get(node)
         member = self.directory.get(node)

@@ -95,13 +95,13 @@ class StateLookup:
 
         ``alive`` is called while a fetch makes progress.
         """
-        opening = self._with_cuts(engine, opening)
+        opening = self._with_partial_block_reuse(engine, opening)
         kept = await self._open_here(engine, opening, wanted, adopt=True)
         kept = await self._wait_for_memory(engine, opening, wanted, kept, alive)
         kept = await self._load(engine, opening, wanted, kept, alive)
         layers = opening.layers
-        row_s = engine.info.prompt_row_s(layers)
-        has_much_to_read = wanted.prompt_len - kept.have >= thresholds.MARK_TOKENS
+        row_s = engine.info.prefill_s_per_token(layers)
+        has_much_to_read = wanted.prompt_len - kept.have >= thresholds.MIN_BREAKPOINT_TOKENS
         same = self._most_shared(engine, opening.session, wanted) if has_much_to_read else 0
 
         def is_worth_looking() -> bool:
@@ -110,10 +110,10 @@ class StateLookup:
         if not is_worth_looking():
             return _with_breakpoint(kept, same)
         own = self._own_parts(engine, layers, wanted)
-        is_takeover = self._hops.hop(opening.session, layers) is not None
+        is_failover = self._hops.hop(opening.session, layers) is not None
         # Exporting from a locally replicated KV cache needs the memory of an extra session. Use such a cache only after
         # asking the peers, unless this is a failover.
-        found = [place for place in own if is_takeover or not place.copied]
+        found = [place for place in own if is_failover or not place.copied]
         tried = cover(found, layers)
         kept = await self._fetch(engine, opening, wanted, tried, kept=kept, alive=alive)
         if is_worth_looking():
@@ -138,7 +138,7 @@ class StateLookup:
         The wait lasts at most as long as a prefill would. Without it, the first step would wait for memory anyway and
         then miss the cache.
         """
-        wait_s = min(_MAX_MEMORY_WAIT_S, kept.crowded * engine.info.prompt_row_s(engine.info.spec.whole))
+        wait_s = min(_MAX_MEMORY_WAIT_S, kept.crowded * engine.info.prefill_s_per_token(engine.info.spec.whole))
         until = trio.current_time() + wait_s
         is_new = not (wanted.answered or self._hops.has_begun(opening.session))
         while is_new and kept.crowded >= thresholds.WAIT_TOKENS and trio.current_time() < until:
@@ -191,7 +191,7 @@ class StateLookup:
             return await _from_cache(engine, opening)
         return kept
 
-    def _with_cuts(self, engine: Engine, opening: Opening) -> Opening:
+    def _with_partial_block_reuse(self, engine: Engine, opening: Opening) -> Opening:
         """Return ``opening`` with ``cuts_anywhere`` set if a cached prefix may end in the middle of a cache block.
 
         That is allowed only if every node that holds the model's layers gives bit-identical results when it resumes
@@ -207,7 +207,7 @@ class StateLookup:
 
         The caller must drop the session.
         """
-        opening = self._with_cuts(engine, wanted.opening(session, layers, 0))
+        opening = self._with_partial_block_reuse(engine, wanted.opening(session, layers, 0))
         kept = await self._open_here(engine, opening, wanted, adopt=False)
         return 0 if kept.foreign else kept.have
 
@@ -278,7 +278,7 @@ class StateLookup:
             and member.node_id not in self._slow_until
             if wanted.answered or member.advert.offer.arith == info.arith
         ]
-        computing_s = info.prompt_row_s(layers) * (wanted.end - have)
+        computing_s = info.prefill_s_per_token(layers) * (wanted.end - have)
         limit_s = max(
             min(REPLY_TIMEOUT_S, GRACE_FRACTION * computing_s), min(STALL_S, LOOKUP_WAIT_FRACTION * computing_s)
         )
@@ -304,7 +304,7 @@ class StateLookup:
         alive()
         start = kept.have
         end = min(wanted.end - 1, min((place.have for _, place in parts), default=0))
-        if (end - start) * engine.info.prompt_row_s(layers) < thresholds.FETCH_S:
+        if (end - start) * engine.info.prefill_s_per_token(layers) < thresholds.FETCH_S:
             return kept
         members = self._roster.directory.members
         same = {me, *(node for node, member in members.items() if member.advert.offer.arith == engine.info.arith)}
@@ -404,7 +404,7 @@ class StateLookup:
 
         The caller must drop the session.
         """
-        opening = self._with_cuts(engine, ask.transcript.opening(ask.session, ask.layers, 0))
+        opening = self._with_partial_block_reuse(engine, ask.transcript.opening(ask.session, ask.layers, 0))
         kept = await self._open_here(engine, opening, ask.transcript, adopt=False)
         kept = await self._load(engine, opening, ask.transcript, kept, lambda: None)
         # Send only state that was computed with this node's floating-point arithmetic, because the receiver assumes
@@ -449,7 +449,7 @@ def _with_breakpoint(kept: CachedPrefix, same: int) -> CachedPrefix:
 
     The breakpoint is at ``same``, the number of leading tokens that the prompt shares with an earlier one.
     """
-    return structs.replace(kept, parted_at=same) if same - kept.have >= thresholds.MARK_TOKENS else kept
+    return structs.replace(kept, parted_at=same) if same - kept.have >= thresholds.MIN_BREAKPOINT_TOKENS else kept
 
 
 async def _from_cache(engine: Engine, opening: Opening) -> CachedPrefix:

@@ -27,7 +27,7 @@ WAIT_TOKENS: Final = 256
 
 # A stage adds a cache breakpoint at the end of a previously seen prefix if it has to recompute at least this many
 # tokens of that prefix.
-MARK_TOKENS: Final = 256
+MIN_BREAKPOINT_TOKENS: Final = 256
 
 # A conversation's KV cache is saved to disk once it has this many tokens.
 SAVE_TOKENS: Final = 512

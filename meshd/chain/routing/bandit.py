@@ -62,7 +62,7 @@ def arm_key(digest: str, hops: Route) -> str:
     return f"{digest}|" + "->".join(hop.node_id + hop.layers.signature() for hop in hops)
 
 
-def _team_key(digest: str, hops: Route) -> str:
+def _node_set_key(digest: str, hops: Route) -> str:
     """Return a statistics key shared by all routes over the same nodes, whatever their shard boundaries."""
     return f"{digest}|" + "+".join(sorted(hop.node_id for hop in hops))
 
@@ -253,7 +253,7 @@ class BanditPlanner:
         self._stats = ArmStats(half_life_s=half_life_s, min_sample_tokens=min_sample_tokens)
         # These statistics cover only uncontended decoding, so that different requests are comparable.
         self._decoding = ArmStats(half_life_s=half_life_s, min_sample_tokens=min_sample_tokens)
-        self.hearsay = PeerRouteStats(half_life_s)
+        self.peer_stats = PeerRouteStats(half_life_s)
         self._penalties = Penalties()
         self._outstanding: dict[NodeId, int] = {}
         self._models: dict[str, _ModelRouting] = {}
@@ -293,7 +293,7 @@ class BanditPlanner:
             )
         if work and (together := self._on_idle_nodes(directory, digest, holders, candidates, work, now=now)):
             return self._planned(directory, digest, *together)
-        self.hearsay.spend(arm_key(digest, each.hops) for each in candidates if each.arm.reporters)
+        self.peer_stats.spend(arm_key(digest, each.hops) for each in candidates if each.arm.reporters)
         draw = self._draw(candidates)
         index, mode = draw.pick(self._rng)
         if self._round_robin and mode == "exploit":
@@ -382,9 +382,9 @@ class BanditPlanner:
         if not failed and not any(hop.from_disk for hop in ran):
             epoch = self._routing_of(route.digest).topology.epoch
             if self._stats.record(produced, tokens=tokens, seconds=seconds, epoch=epoch, now=now):
-                self.hearsay.renew(produced)
+                self.peer_stats.renew(produced)
             if not self._outstanding:
-                key = _team_key(route.digest, ran or route.hops)
+                key = _node_set_key(route.digest, ran or route.hops)
                 self._decoding.record(key, tokens=tokens - 1, seconds=seconds - ttft_s, epoch=epoch, now=now)
                 self._routing_of(route.digest).paces.record(paces or {}, now)
 
@@ -471,7 +471,7 @@ class BanditPlanner:
         scored: list[Candidate] = []
         for route in found:
             key = arm_key(digest, route)
-            arm = self.hearsay.view(key, self._stats.view(key, epoch=epoch, now=now), now)
+            arm = self.peer_stats.view(key, self._stats.view(key, epoch=epoch, now=now), now)
             slowest = min(tokens_per_s(by_id[hop.node_id].layer_ms, len(hop.layers)) for hop in route)
             doubts = sum(by_id[hop.node_id].doubtful for hop in route)
             running = [self._outstanding.get(hop.node_id, 0) for hop in route]
@@ -514,10 +514,12 @@ class BanditPlanner:
         model.split = split or model.split
         if split and split.for_prompt:
             return split.hops, "exploit"
-        if not is_quiet or len(team) < 2 or not work.guessing.chance:
+        if not is_quiet or len(team) < 2 or not work.draft_estimate.chance:
             return None
         candidates = [
-            replace(each, arm=self._decoding.view(_team_key(digest, each.hops), epoch=model.topology.epoch, now=now))
+            replace(
+                each, arm=self._decoding.view(_node_set_key(digest, each.hops), epoch=model.topology.epoch, now=now)
+            )
             for each in ([self._split_candidate(directory, digest, split, holders, now), *lanes] if split else lanes)
         ]
         if split and candidates[0].arm.mass < _SPLIT_TRIALS:

@@ -91,7 +91,7 @@ class RouteShareService:
         runs = []
         for member in directory.peers:
             if member.admitted is False:
-                self._planner.hearsay.merge(member.node_id, (), now)
+                self._planner.peer_stats.merge(member.node_id, (), now)
             elif member.state is NodeStatus.ALIVE and member.incompatible is None:
                 runs.append((member.node_id, member.advert.epoch))
         due = [run for run in runs if self._due.get(run, now) <= now]
@@ -103,7 +103,7 @@ class RouteShareService:
         try:
             async with self._slots:
                 with trio.move_on_after(_EXCHANGE_TIMEOUT_S):
-                    self._planner.hearsay.merge(peer, await self._ask(peer), trio.current_time())
+                    self._planner.peer_stats.merge(peer, await self._ask(peer), trio.current_time())
         except MeshdError as error:
             _log.debug("no route statistics from %s: %s", peer, error)
             if isinstance(error, BadFrame | PeerError):

@@ -21,16 +21,16 @@ class Speedup:
     prompt: float
 
 
-def token_s(stage_s: Sequence[float], links_s: float, chance: float, guess_s: float = 0.0) -> float:
+def token_s(stage_s: Sequence[float], links_s: float, acceptance_rate: float, guess_s: float = 0.0) -> float:
     """Return the expected time per token of a pipeline with speculative decoding.
 
     An accepted draft token takes the slowest stage's time, and any other token a full pass.
     """
     pass_s = sum(stage_s) + links_s
-    return chance * min(pass_s, max(*stage_s, guess_s)) + (1 - chance) * pass_s
+    return acceptance_rate * min(pass_s, max(*stage_s, guess_s)) + (1 - acceptance_rate) * pass_s
 
 
-def of_one_more(alone_s: Sequence[float], hop_s: float = 0.0) -> Speedup:
+def speedup_from_extra_device(alone_s: Sequence[float], hop_s: float = 0.0) -> Speedup:
     """Estimate the speedup from adding one device to a group of replicas that each hold the whole model.
 
     The new device is assumed to match the fastest replica. ``alone_s`` holds each replica's time per token when it

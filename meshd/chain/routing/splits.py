@@ -73,7 +73,7 @@ class RequestShape:
     chunk_rows: int
     stride: Stride = 1
     head_layers: float = 0.0
-    guessing: DraftEstimate = DraftEstimate()  # The default is immutable, so it can be shared.
+    draft_estimate: DraftEstimate = DraftEstimate()  # The default is immutable, so it can be shared.
     cached: int = 0  # This is the number of prompt tokens that are already cached in the room.
 
     @property
@@ -192,7 +192,7 @@ def best_split(
     """
     team = [_Replica.of(member, (paces or {}).get(member.node_id, Pace())) for member in members]
     # Rank the nodes without speculative decoding, because that estimate is cheaper to compute.
-    plain = replace(work, guessing=DraftEstimate())
+    plain = replace(work, draft_estimate=DraftEstimate())
     team.sort(key=lambda each: (sum(_alone(each, plain)), each.member.node_id))
     team = [
         each.beside(team[0]) for each in team if each.member.advert.offer.arith == team[0].member.advert.offer.arith
@@ -308,10 +308,10 @@ def _partition(team: Sequence[_Replica], layer_s: Sequence[float], more_s: Seque
 
 def _stage_draft_times_s(team: Sequence[_Replica], work: RequestShape) -> list[float]:
     """Return the seconds that each stage spends on a draft token; all 0 if a node outside the route can draft."""
-    if work.guessing.head_gain:
+    if work.draft_estimate.head_gain:
         return [*[0.0] * (len(team) - 1), _MTP_DRAFTS_PER_STEP * _head_draft_s(team[-1], work)]
     drafter = _drafter_of(team, work)
-    return [work.guessing.guess_s * (each.member.node_id == drafter) for each in team]
+    return [work.draft_estimate.guess_s * (each.member.node_id == drafter) for each in team]
 
 
 def _head_draft_s(last: _Replica, work: RequestShape) -> float:
@@ -324,7 +324,7 @@ def _drafter_of(team: Sequence[_Replica], work: RequestShape) -> NodeId | None:
 
     Returns None if there is no draft model, or if a node outside the route can run it.
     """
-    drafters = work.guessing.nodes
+    drafters = work.draft_estimate.nodes
     return drafters[0] if drafters and set(drafters) <= {each.member.node_id for each in team} else None
 
 
@@ -362,11 +362,11 @@ def _times(team: Sequence[_Replica], hops: Route, work: RequestShape) -> tuple[f
     step_s = [each.pace.token_s * len(hop.layers) for each, hop in stages]
     step_s[-1] += team[-1].pace.token_s * work.head_layers
     # Unlike a draft model, an MTP head is also expected to speed up a single-node route.
-    if head_gain := work.guessing.head_gain:
-        gain = head_gain(step_s, links_s, work.guessing.chance, _head_draft_s(team[-1], work))
+    if head_gain := work.draft_estimate.head_gain:
+        gain = head_gain(step_s, links_s, work.draft_estimate.chance, _head_draft_s(team[-1], work))
         each_s = (sum(step_s) + links_s) / gain
     else:
-        busy_s = [step + guess for step, guess in zip(step_s, _stage_draft_times_s(team, work), strict=True)]
-        chance = work.guessing.chance if len(team) > 1 else 0.0
-        each_s = token_s(step_s, links_s, chance, max(work.guessing.guess_s, *busy_s))
+        busy_s = [step + draft for step, draft in zip(step_s, _stage_draft_times_s(team, work), strict=True)]
+        acceptance_rate = work.draft_estimate.chance if len(team) > 1 else 0.0
+        each_s = token_s(step_s, links_s, acceptance_rate, max(work.draft_estimate.guess_s, *busy_s))
     return sum(chunk_s) + (chunks - 1) * max(chunk_s), each_s * min(work.max_tokens, TYPICAL_RESPONSE_TOKENS)

@@ -14,7 +14,7 @@ _ID_BYTES: Final = 40  # One token id in a Python tuple takes this much memory.
 
 
 @dataclass(frozen=True, slots=True)
-class KnownPicture:
+class CachedImage:
     """A cached image: its token layout, and optionally its embeddings (``rows``) or decoded ``pixels``."""
 
     layout: PictureLayout
@@ -26,14 +26,14 @@ class KnownPicture:
         return _ID_BYTES * len(self.layout.ids) + len(self.rows) + (len(self.pixels.rgb) if self.pixels else 0)
 
 
-class PictureCache:
+class ImageCache:
     """An LRU cache of images, keyed by projector, tenant and hash. Entries expire ``keep_s`` after their last use."""
 
     def __init__(self, keep_s: float) -> None:
         self._keep_s = keep_s
-        self._entries: OrderedDict[tuple[str, str, str], tuple[KnownPicture, float]] = OrderedDict()
+        self._entries: OrderedDict[tuple[str, str, str], tuple[CachedImage, float]] = OrderedDict()
 
-    def get(self, look: Look, now: float) -> KnownPicture | None:
+    def get(self, look: Look, now: float) -> CachedImage | None:
         self.expire(now)
         key = look.projector, look.tenant, look.sha256
         if (found := self._entries.pop(key, None)) is None:
@@ -41,7 +41,7 @@ class PictureCache:
         self._entries[key] = found[0], now
         return found[0]
 
-    def put(self, look: Look, picture: KnownPicture, now: float, budget_bytes: int) -> None:
+    def put(self, look: Look, picture: CachedImage, now: float, budget_bytes: int) -> None:
         """Store an image, and evict the oldest ones beyond ``budget_bytes``.
 
         Pixels are evicted before embeddings, which are far more expensive to recompute.
@@ -52,7 +52,7 @@ class PictureCache:
         over = sum(each.size_bytes for each, _ in self._entries.values()) - budget_bytes
         for old, (each, used) in list(self._entries.items()):
             if over > 0 and each.pixels is not None:
-                self._entries[old] = KnownPicture(each.layout), used
+                self._entries[old] = CachedImage(each.layout), used
                 over -= len(each.pixels.rgb)
         while over > 0:
             over -= self._entries.popitem(last=False)[1][0].size_bytes

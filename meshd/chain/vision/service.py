@@ -17,7 +17,7 @@ from typing import Final, TypeVar
 
 import trio
 
-from meshd.chain.vision.cache import KnownPicture, PictureCache
+from meshd.chain.vision.cache import CachedImage, ImageCache
 from meshd.chain.vision.decoder import NEEDS_MEMORY
 from meshd.chain.vision.messages import KEEPALIVE_INTERVAL_S, BadPicture, Look, PictureFile, Seen, Unknown, Working
 from meshd.directory import Directory, Roster
@@ -35,12 +35,12 @@ from meshd.errors import (
 )
 from meshd.eventlog import EventLog
 from meshd.fair_queue import FairQueue
-from meshd.inference.pictures import MAX_PICTURE_BYTES, Picture
+from meshd.inference.pictures import MAX_IMAGE_BYTES, Picture
 from meshd.inference.served import ServedModel
 from meshd.inference.text import messages as wire
 from meshd.inference.text.child import ResourceLimitExceeded, TextChild
 from meshd.links.interface import Links, Message, Stream
-from meshd.models.sizes.projector import PROCESS_BYTES, picture_cache_bytes
+from meshd.models.sizes.projector import PROCESS_BYTES, image_cache_bytes
 from meshd.models.storage.store import LocalModel
 from meshd.reconnect import RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.system import device
@@ -54,7 +54,7 @@ SILENCE_TIMEOUT_S: Final = 3.0  # A peer that is silent for this long during enc
 # This limits the number of images in this node's encoding queue.
 MAX_JOBS: Final = 16
 # One message may take this long to transfer, provided that the peer still answers pings.
-_TRANSFER_TIMEOUT_S: Final = 60.0 + MAX_PICTURE_BYTES / (256 << 10)
+_TRANSFER_TIMEOUT_S: Final = 60.0 + MAX_IMAGE_BYTES / (256 << 10)
 # Expired images are removed from the cache at this interval.
 _EXPIRY_INTERVAL_S: Final = 60.0
 
@@ -67,7 +67,7 @@ class _Job:
     def __init__(self) -> None:
         self.scope = trio.CancelScope()
         self.done = trio.Event()
-        self.result: KnownPicture | MeshdError = NotReady("the model was unloaded from this node; try again")
+        self.result: CachedImage | MeshdError = NotReady("the model was unloaded from this node; try again")
 
 
 class VisionService:
@@ -89,7 +89,7 @@ class VisionService:
     ) -> None:
         self._roster, self._log, self._links, self._served = roster, log, links, served
         self._threads, self._log_line = threads, log_line
-        self._cache = PictureCache(keep_s)
+        self._cache = ImageCache(keep_s)
         self._nursery: trio.Nursery | None = None
         self._children: dict[str, TextChild] = {}
         # Requests carry only a hash of their tenant's name, and the room's owner has the empty name.
@@ -125,7 +125,7 @@ class VisionService:
             raise EngineFailed("two nodes tile this image differently: upgrade all nodes")
         return known.rows
 
-    async def _ask_room(self, look: Look, data: bytes) -> KnownPicture:
+    async def _ask_room(self, look: Look, data: bytes) -> CachedImage:
         if known := self._known(look):
             return known
         failures: dict[NodeId, MeshdError] = {}
@@ -139,7 +139,7 @@ class VisionService:
             await trio.sleep(RECONNECT_DELAY_S)
         return known
 
-    async def _ask_each(self, look: Look, data: bytes, failures: dict[NodeId, MeshdError]) -> KnownPicture | None:
+    async def _ask_each(self, look: Look, data: bytes, failures: dict[NodeId, MeshdError]) -> CachedImage | None:
         """Try each node in turn and return the first result. Errors are recorded in ``failures``."""
         for node, projector in encoders(self._roster.directory, self._local.spec.digest, look.sha256).items():
             if projector != look.projector:
@@ -164,13 +164,13 @@ class VisionService:
         why = why or self._served.no_projector or "none of them has the model's projector"
         return StageUnavailable([LayerRange(0, 1)], why=f"the nodes with the first layer encode images ({why})")
 
-    async def _ask(self, node: NodeId, look: Look, data: bytes) -> KnownPicture:
+    async def _ask(self, node: NodeId, look: Look, data: bytes) -> CachedImage:
         """Ask a peer for an image's layout or embeddings.
 
         A large message is slow over weak Wi-Fi, so the peer's liveness is judged by the link's pings.
         """
         link, began = await self._links.get(node), trio.current_time()
-        outcome: KnownPicture | MeshdError = LinkLost(f"silent for {SILENCE_TIMEOUT_S:g} s")
+        outcome: CachedImage | MeshdError = LinkLost(f"silent for {SILENCE_TIMEOUT_S:g} s")
 
         async def converse() -> None:
             nonlocal outcome
@@ -192,7 +192,7 @@ class VisionService:
             raise outcome
         return outcome
 
-    async def _converse(self, stream: Stream, look: Look, data: bytes) -> KnownPicture:
+    async def _converse(self, stream: Stream, look: Look, data: bytes) -> CachedImage:
         try:
             while (message := await _receive(stream)).kind in (Unknown.KIND, Working.KIND):
                 if message.kind == Unknown.KIND:
@@ -205,7 +205,7 @@ class VisionService:
         size = 4 * spec.hidden_size * seen.layout.rows if look.rows else 0
         if len(seen.rows) != size or max(seen.layout.ids) >= spec.vocab_size:
             raise BadFrame("it sent rows or ids that do not fit the model")
-        return KnownPicture(seen.layout, seen.rows)
+        return CachedImage(seen.layout, seen.rows)
 
     # --- as a node with the projector ---------------------------------------------------------------------------------
 
@@ -227,8 +227,8 @@ class VisionService:
         await stream.end()
 
     async def _encode_here(
-        self, look: Look, data: bytes, known: KnownPicture | None = None, asker: Stream | None = None
-    ) -> KnownPicture:
+        self, look: Look, data: bytes, known: CachedImage | None = None, requester: Stream | None = None
+    ) -> CachedImage:
         """Compute an image's layout or embeddings on this node.
 
         The job runs in the service's nursery. Once started, it finishes even if the client disconnects, so that a retry
@@ -245,8 +245,8 @@ class VisionService:
             while not job.done.is_set():
                 with trio.move_on_after(KEEPALIVE_INTERVAL_S):
                     await job.done.wait()
-                if asker is not None:
-                    await asker.send(Working().message())
+                if requester is not None:
+                    await requester.send(Working().message())
         finally:
             job.scope.cancel()
         if isinstance(job.result, MeshdError):
@@ -297,7 +297,7 @@ class VisionService:
         except ResourceLimitExceeded as cost:
             raise CallerError(f"the image takes {cost} to unpack") from None
 
-    async def _project(self, look: Look, pixels: wire.Pixels) -> KnownPicture:
+    async def _project(self, look: Look, pixels: wire.Pixels) -> CachedImage:
         began, arguments = trio.current_time(), [str(self._local.folder), str(self._threads or device.cores())]
         try:
             made = await self._call(
@@ -309,7 +309,7 @@ class VisionService:
             seconds, rows = round(trio.current_time() - began, 2), made.layout.rows
             text = f"encoded an image as {rows} rows in {seconds} s"
             self._log.emit("picture", text=text, model=self._local.spec.name, rows=rows, seconds=seconds)
-        return self._remember(look, KnownPicture(made.layout, made.rows, None if look.rows else pixels))
+        return self._remember(look, CachedImage(made.layout, made.rows, None if look.rows else pixels))
 
     async def _call(
         self, module: str, arguments: list[str], request: wire.TextRequest, shape: type[_T], limit_s: float
@@ -328,13 +328,13 @@ class VisionService:
             raise NotReady("this node knows no model yet")
         return self._served.local
 
-    def _known(self, look: Look) -> KnownPicture | None:
+    def _known(self, look: Look) -> CachedImage | None:
         known = self._cache.get(look, trio.current_time())
         return known if known is not None and (known.rows or not look.rows) else None
 
-    def _remember(self, look: Look, picture: KnownPicture) -> KnownPicture:
-        self._cache.put(look, picture, trio.current_time(), picture_cache_bytes(self._local.spec))
-        return picture
+    def _remember(self, look: Look, image: CachedImage) -> CachedImage:
+        self._cache.put(look, image, trio.current_time(), image_cache_bytes(self._local.spec))
+        return image
 
 
 def encoders(directory: Directory, digest: str, sha256: str) -> dict[NodeId, str]:

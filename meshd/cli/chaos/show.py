@@ -36,7 +36,7 @@ class ChaosDisplay:
         self._recent: deque[tuple[float, int]] = deque()
         self._phase = ""
         self._began = time.monotonic()
-        self._live = Live(self._picture(), console=console, auto_refresh=False, transient=True)
+        self._live = Live(self._image(), console=console, auto_refresh=False, transient=True)
 
     def __enter__(self) -> ChaosDisplay:
         if self._console.is_terminal:
@@ -58,7 +58,7 @@ class ChaosDisplay:
                     self._phase = str(what)
                     self._say(f"-- {what}")
             if self._live.is_started:
-                self._live.update(self._picture(), refresh=True)
+                self._live.update(self._image(), refresh=True)
 
     def _strike(self, kind: str, one: InjectedFault) -> None:
         for name in one.nodes:
@@ -83,7 +83,7 @@ class ChaosDisplay:
         if not self._live.is_started:
             self._console.print(line, highlight=False)
 
-    def _picture(self) -> Group:
+    def _image(self) -> Group:
         nodes = Table(box=None, padding=(0, 2))
         for column in ("node", "layers", "fault"):
             nodes.add_column(column)

@@ -131,15 +131,17 @@ def shortcomings(agent: Agent, model: AgentModel, advice: Advice = lambda _: "ru
     if model.context < needed:
         name = shlex.quote(model.name)
         if model.context_with_q8 >= needed:
-            cure = f"`meshd run {name} --kv-type q8` raises the context length to about {model.context_with_q8} tokens"
+            remedy = (
+                f"`meshd run {name} --kv-type q8` raises the context length to about {model.context_with_q8} tokens"
+            )
         else:
             longer = (
                 f"if `meshd show {name}` reports that the model allows a longer context, raise "
                 "--context in `meshd start`, or add memory (`meshd invite`)"
             )
-            cure = f"{longer}; else {advice(model.name)}"
+            remedy = f"{longer}; else {advice(model.name)}"
         found.append(
             f"the context of {model.name} is too short: it has {model.context} tokens, and {agent.program} needs"
-            f" {needed}, of which its system prompt takes about {agent.prompt_tokens}; {cure}"
+            f" {needed}, of which its system prompt takes about {agent.prompt_tokens}; {remedy}"
         )
     return found

@@ -172,9 +172,9 @@ def _output(program: str, environment: Mapping[str, str], *arguments: str, folde
             f"{command} failed: {error}. Fix that command, then try again"
         ) from None
     if ended.returncode:
-        said = ended.stderr.strip().partition("\n")[0][:200] or f"exit status {ended.returncode}"
+        output = ended.stderr.strip().partition("\n")[0][:200] or f"exit status {ended.returncode}"
         raise LocalError(
             "cannot check that opencode would send your code only to this room, because "
-            f"{command} failed: {said}. Fix that command, then try again"
+            f"{command} failed: {output}. Fix that command, then try again"
         )
     return ended.stdout

@@ -197,7 +197,7 @@ def plan(
         relative=relative,
         own_name=seen.name(seen.own_id) if seen and seen.is_here else "",
         own_mb_per_s=lambda: here.ram_mb_per_s,
-        guesser=_drafter(models[0], small, found, draft or here.settings.draft),
+        drafter=_drafter(models[0], small, found, draft or here.settings.draft),
     )
     pace = pace_of(found)
     with_q8 = _context_with_q8(models[0], found, room, seen, planned)

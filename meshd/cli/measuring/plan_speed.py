@@ -50,13 +50,13 @@ class PlanSpeed:
     """The estimated decode speed of a plan.
 
     `devices` are the devices that hold layers, with their names as ids. `assumed` names those whose speed was not
-    measured. `guessed_us` is the time per token with speculative decoding, for each kind of text.
+    measured. `speculative_us` is the time per token with speculative decoding, for each kind of text.
     """
 
     devices: list[RoomDevice]
     assumed: list[str]
     expected: ExpectedSpeed | None
-    guessed_us: dict[str, int]
+    speculative_us: dict[str, int]
 
     def json(self) -> dict[str, Any] | None:
         if self.expected is None:
@@ -72,7 +72,7 @@ class PlanSpeed:
         ]
         return {
             "tokens_per_s": tokens_per_s(self.expected.token_us),
-            "with_guesses": {text: tokens_per_s(each) for text, each in self.guessed_us.items()} or None,
+            "with_guesses": {text: tokens_per_s(each) for text, each in self.speculative_us.items()} or None,
             "limit": _limit(self.expected),
             "reads": reads,
             "hops_ms": self.expected.hops_us / 1000,
@@ -86,8 +86,8 @@ class PlanSpeed:
             f"expected speed: about {tokens_per_s(self.expected.token_us):g} tokens/s for one short conversation",
             f"  limited by {_limit(self.expected)}",
         ]
-        if self.guessed_us:
-            speeds = (f"{tokens_per_s(each):g} for {text}" for text, each in self.guessed_us.items())
+        if self.speculative_us:
+            speeds = (f"{tokens_per_s(each):g} for {text}" for text, each in self.speculative_us.items())
             lines.append(f"  with speculative decoding (a small model predicts tokens): about {' and '.join(speeds)}")
         if self.assumed:
             lines.append(f"  speed not measured, so estimated from this device's CPU: {', '.join(self.assumed)}")
@@ -102,7 +102,7 @@ def plan_speed(
     relative: Sequence[float],
     own_name: str,
     own_mb_per_s: Callable[[], int],
-    guesser: PlannedDrafter | None,
+    drafter: PlannedDrafter | None,
 ) -> PlanSpeed:
     """Estimate a plan's speed. Unmeasured devices are assumed to run at this device's speed, scaled by `relative`."""
     devices = []
@@ -119,15 +119,15 @@ def plan_speed(
         devices.append(replace(device, node_id=NodeId(name), layers=seat.layers))
     expected = expected_speed(spec, devices)
     # The cost of verifying extra draft tokens on a GPU is unknown.
-    if expected is None or guesser is None or found.uses_gpus:
+    if expected is None or drafter is None or found.uses_gpus:
         return PlanSpeed(devices, assumed, expected, {})
-    chances = _DRAFT_HEAD_ACCEPTANCE_RATES if guesser.is_head else _DRAFT_MODEL_ACCEPTANCE_RATES
-    routes = _routes(spec, expected, devices, splits=guesser.splits)
-    guessed_us = {
-        text: min(_speculative_token_us(spec, route, guesser, chance) for route in routes)
-        for text, chance in chances.items()
+    acceptance_rates = _DRAFT_HEAD_ACCEPTANCE_RATES if drafter.is_head else _DRAFT_MODEL_ACCEPTANCE_RATES
+    routes = _routes(spec, expected, devices, splits=drafter.splits)
+    speculative_us = {
+        text: min(_speculative_token_us(spec, route, drafter, acceptance_rate) for route in routes)
+        for text, acceptance_rate in acceptance_rates.items()
     }
-    return PlanSpeed(devices, assumed, expected, guessed_us)
+    return PlanSpeed(devices, assumed, expected, speculative_us)
 
 
 def _routes(spec: ModelSpec, expected: ExpectedSpeed, devices: list[RoomDevice], *, splits: bool) -> list[list[float]]:
@@ -145,10 +145,12 @@ def _routes(spec: ModelSpec, expected: ExpectedSpeed, devices: list[RoomDevice],
     return [[read.time_us / 1e6 for read in expected.reads], *([whole_mb / sum(speeds[:n])] * n for n in counts)]
 
 
-def _speculative_token_us(spec: ModelSpec, stages_s: list[float], guesser: PlannedDrafter, chance: float) -> int:
-    guess_s = sum(stages_s) * guesser.size_bytes / read_bytes(spec, spec.whole)
+def _speculative_token_us(
+    spec: ModelSpec, stages_s: list[float], drafter: PlannedDrafter, acceptance_rate: float
+) -> int:
+    draft_token_s = sum(stages_s) * drafter.size_bytes / read_bytes(spec, spec.whole)
     links_s = len(stages_s) * HOP_US / 1e6
-    gain = expected_gain(stages_s, links_s, chance, guess_s, at_exit=guesser.is_head)
+    gain = expected_gain(stages_s, links_s, acceptance_rate, draft_token_s, at_exit=drafter.is_head)
     return round(1e6 * (sum(stages_s) + links_s) / gain)
 
 

@@ -39,7 +39,7 @@ def _readable(store: ModelStore) -> list[StoredModel]:
     """Return the store's readable models, and warn about the others, such as those owned by another user."""
     names = store.names()
     try:
-        store.name_strays()
+        store.register_unlisted_folders()
     except (StateError, StoreFull) as error:
         warn(f"models that were copied into the models folder by hand are not shown: {error.message}")
     found = store.models()

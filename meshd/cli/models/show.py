@@ -17,7 +17,7 @@ from meshd.cli.shared.reach import foreign_urls, reach
 from meshd.client import Client, RequestFailed
 from meshd.errors import LocalError, ModelNotFound
 from meshd.hosting.sized_model import SizedModel
-from meshd.models.catalog import hub_names, row_of, sibling_of, title_of, vision_gguf_name, with_quantisation
+from meshd.models.catalog import draft_model_of, hub_names, row_of, title_of, vision_gguf_name, with_quantisation
 from meshd.models.dtypes import DTYPES
 from meshd.models.names import ascii_name, find_model, nearest_model, quantisation_in, short_name, without_host
 from meshd.models.storage.store import StoredModel
@@ -187,7 +187,7 @@ def _completed(facts: ModelFacts, typed: str, resources: Resources) -> ModelFact
 
     A fine-tuned model may have another licence than its base.
     """
-    name, row, sibling = facts.full_name, row_of(facts.full_name), sibling_of(facts.full_name)
+    name, row, sibling = facts.full_name, row_of(facts.full_name), draft_model_of(facts.full_name)
     same = row is not None and (
         bool(hub_names(name)) or title_of(name.partition(":")[0].partition("@")[0]) == row.title
     )

@@ -17,7 +17,7 @@ from meshd.cli.shared.common import warn
 from meshd.errors import MeshdError
 from meshd.hosting.model import footprint_of, stored_sibling
 from meshd.inference.engines import ENGINES
-from meshd.models.catalog import helps_on_shared_processor, sibling_of
+from meshd.models.catalog import draft_model_of, helps_on_shared_cpu
 from meshd.models.hash_model import is_hash_model
 from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.planning.footprint import Footprint
@@ -34,8 +34,8 @@ def fetch_if_faster(name: str, peers: PeersDocument, status: StatusDocument, sto
     if status.draft != "auto" or status.offline or not ENGINES["llama"].installed:
         return
     kernels = (status.engine_info and status.engine_info.kernels) or ""
-    pays = _has_idle_time(name, peers) or helps_on_shared_processor(name, kernels)
-    if (sibling := sibling_of(name)) is None or not pays:
+    pays = _has_idle_time(name, peers) or helps_on_shared_cpu(name, kernels)
+    if (sibling := draft_model_of(name)) is None or not pays:
         return
     try:
         if stored_sibling(sibling, store):
@@ -63,8 +63,8 @@ def planned_draft(large: LocalModel, given: str | None, state: Path, *, devices:
         return None
     if name != "auto":
         return footprint_of(LocalModel.stored(store.get(pull.ensure(name, state)[0].name)))
-    pays = devices > 1 or helps_on_shared_processor(large.spec.name, kernels="auto")
-    if not pays or large.draft_head is not None or (sibling := sibling_of(large.spec.name)) is None:
+    pays = devices > 1 or helps_on_shared_cpu(large.spec.name, kernels="auto")
+    if not pays or large.draft_head is not None or (sibling := draft_model_of(large.spec.name)) is None:
         return None
     if (found := stored_sibling(sibling, store)) is None:
         typer.echo(

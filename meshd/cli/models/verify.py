@@ -19,7 +19,7 @@ from meshd.cli.pulling.qspec import can_record, record
 from meshd.cli.shared import background
 from meshd.cli.shared.common import Json, ModelsDir, StateDir, bars, model_name, state_dir
 from meshd.errors import LocalError, MeshdError
-from meshd.models.files import Progress, disk_errors, forget_cached
+from meshd.models.files import Progress, disk_errors, drop_page_cache
 from meshd.models.formats.checkpoint import QSPEC_FILE
 from meshd.models.formats.digest import damaged_tensors, verify_small_files
 from meshd.models.formats.sidecars import sidecars_of
@@ -110,7 +110,7 @@ def _verify(report: ModelCheck, store: ModelStore, path: Path, state: Path, prog
 
     with disk_errors(path):
         for file in path.iterdir():
-            forget_cached(file)
+            drop_page_cache(file)
         restored = backup.restore(path, lost_weights=True)
         manifest, stored = verify_small_files(path), open_folder(path)
         tensors = stored.checkpoint.tensors

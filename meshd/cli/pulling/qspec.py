@@ -87,7 +87,7 @@ def record(
         for line in map(JobLine.read, child.stdout):
             if line.stage:
                 progress("qspec", line.percent * size // 100, size)
-        said = errors.result().strip().splitlines()
+        output = errors.result().strip().splitlines()
     # There is nothing to resume after a success, or after a rejection that a retry would repeat.
     if draft is not None and child.returncode in (0, REFUSED):
         with contextlib.suppress(OSError):
@@ -96,7 +96,7 @@ def record(
         kind = ModelRefused if child.returncode == REFUSED else LocalError
         raise kind(
             "the model's reference outputs (qspec) were not recorded: "
-            f"{said[-1] if said else f'exit {child.returncode}'}"
+            f"{output[-1] if output else f'exit {child.returncode}'}"
         )
     progress("qspec", size, size)
     return out if out is not None else folder / QSPEC_FILE

@@ -99,8 +99,10 @@ def shown(documents: Documents, found: Sequence[Finding]) -> RenderableType:
             gone.append(f"  without {name}: {effect}")
     behind = behind_gateways(documents.peers)
     for gateway, names in behind.items():
-        cure = "run `meshd remote on` on a second device to avoid that"
-        gone.append(f"  without {gateway}: no connection to {', '.join(names)}, whose traffic {gateway} relays; {cure}")
+        remedy = "run `meshd remote on` on a second device to avoid that"
+        gone.append(
+            f"  without {gateway}: no connection to {', '.join(names)}, whose traffic {gateway} relays; {remedy}"
+        )
     gateways = sole_gateways(documents.status, documents.peers)
     gone += [f"  {gateway_loss_words(name)}" for name in gateways if name not in behind]
     if not gone:

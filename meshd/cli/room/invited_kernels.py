@@ -72,9 +72,9 @@ def _fetch_untrusted(link: JoinLink, target: build.Target) -> bytes:
     """Download a kernel library, and verify that it comes from the inviting node. Raises LocalError."""
     key = exchange.invite_key(link.secret)
     query = {"invite": exchange.digest_of(key).hex(), "file": target.file, "source": build.source_mark()}
-    patience_s = on_demand.JOB_TIMEOUT_S + _CONNECT_S
-    give_up = time.monotonic() + patience_s
-    timeout = httpx.Timeout(_CONNECT_S, read=patience_s)
+    timeout_s = on_demand.JOB_TIMEOUT_S + _CONNECT_S
+    give_up = time.monotonic() + timeout_s
+    timeout = httpx.Timeout(_CONNECT_S, read=timeout_s)
     body = b""
     try:
         with inviting_node.call(link, "GET", "/kernels", params=query, timeout=timeout) as response:

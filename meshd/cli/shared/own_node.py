@@ -47,8 +47,8 @@ def explained(error: NoEntry) -> NoEntry:
         own = background.own_url(folder)
         is_meant = error.refused_at.replace("//localhost:", "//127.0.0.1:") == own
         if is_meant and holder_of(folder) is None:
-            cure = "`meshd restart` or `meshd run MODEL` starts it, and `meshd logs` shows why it stopped"
-            return NoEntry(f"this device's node ({own}) is stopped: {cure}")
+            remedy = "`meshd restart` or `meshd run MODEL` starts it, and `meshd logs` shows why it stopped"
+            return NoEntry(f"this device's node ({own}) is stopped: {remedy}")
     return error
 
 

@@ -82,12 +82,12 @@ def _unassigned_error(own: OwnModel, hive: HiveDocument) -> str:
     missing = f"no node can load layers {format_ranges(hive.absent)} of {own.model}"
     if own.reason:
         missing += f" ({own.reason})"
-    cure = "`meshd invite` adds a device's memory, and `meshd run` offers models that fit"
+    remedy = "`meshd invite` adds a device's memory, and `meshd run` offers models that fit"
     if hive.gone:
-        cure = f"{hive.gone.text}: {hive.gone.remedy}. Otherwise {cure}"
+        remedy = f"{hive.gone.text}: {hive.gone.remedy}. Otherwise {remedy}"
     if own.state == ModelState.DRAINING:
-        cure = "`meshd resume` lets this node accept requests again"
-    return f"{missing}: {cure}"
+        remedy = "`meshd resume` lets this node accept requests again"
+    return f"{missing}: {remedy}"
 
 
 def waiting_for_listed(row: ListedEntry, own: OwnModel | None, hive: HiveDocument | None) -> Waiting | None:

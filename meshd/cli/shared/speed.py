@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from meshd.chain.routing.speedup import DEFAULT_ACCEPTANCE_RATE, HOP_OVERHEAD_S, Speedup, of_one_more
+from meshd.chain.routing.speedup import DEFAULT_ACCEPTANCE_RATE, HOP_OVERHEAD_S, Speedup, speedup_from_extra_device
 from meshd.models.formats.manifest import read_facts
 from meshd.models.storage.store import LocalModel
 from meshd.planning.forecast import RoomPlan
@@ -23,7 +23,9 @@ def in_room(documents: Documents) -> Speedup | None:
     if not whole:
         return None
     hop_s = HOP_OVERHEAD_S + max(peer.rtt_ms or 0.0 for peer in whole) / 2000
-    return of_one_more([max(peer.layer_ms, 1e-4) * peer.layers.end / 1000 for peer in whole if peer.layers], hop_s)
+    return speedup_from_extra_device(
+        [max(peer.layer_ms, 1e-4) * peer.layers.end / 1000 for peer in whole if peer.layers], hop_s
+    )
 
 
 def in_plan(model: LocalModel, now: RoomPlan, then: RoomPlan, speeds: Sequence[float]) -> Speedup | None:
@@ -34,7 +36,7 @@ def in_plan(model: LocalModel, now: RoomPlan, then: RoomPlan, speeds: Sequence[f
     before, after = ([seat for seat in plan.seats if seat.layers == model.spec.whole] for plan in (now, then))
     if now.uses_gpus or not before or len(after) <= len(before) or not is_splittable(model):
         return None
-    return of_one_more([1 / speeds[seat.index] if speeds else 1.0 for seat in before])
+    return speedup_from_extra_device([1 / speeds[seat.index] if speeds else 1.0 for seat in before])
 
 
 def is_splittable(model: LocalModel) -> bool:

@@ -85,8 +85,8 @@ class VerdictBook:
         for gone in self._entries.keys() - present.keys():
             del self._entries[gone]
         for fresh in present.keys() - self._entries.keys():
-            patience_s = PROBE_GRACE_S + probe_compute_s(fresh.layers, present[fresh].capability.layer_ms_64)
-            self._entries[fresh] = _Entry(due=now, patience_s=patience_s)
+            timeout_s = PROBE_GRACE_S + probe_compute_s(fresh.layers, present[fresh].capability.layer_ms_64)
+            self._entries[fresh] = _Entry(due=now, patience_s=timeout_s)
         for subject, (_, until) in list(self._out.items()):
             if subject not in self._entries or now >= until:
                 del self._out[subject]

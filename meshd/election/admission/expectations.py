@@ -252,7 +252,7 @@ class Expectations:
             await self._bring_qspec(digest)
         except MeshdError as error:
             self._fetch_error = error
-            self._have_recorded()
+            self._ensure_recording()
             raise self._missing_qspec_error(f"{missing.message}; {error.message}") from error
         self._fetch_error = None
         await self._trial.cancel()
@@ -268,7 +268,7 @@ class Expectations:
                 self._log("a peer's reference outputs (qspec) replace those that an earlier version recorded")
         except MeshdError:
             await self._trial.refresh(digest)
-            if not self._have_recorded() and digest not in self._not_renewed:
+            if not self._ensure_recording() and digest not in self._not_renewed:
                 self._not_renewed.add(digest)
                 self._log(
                     "the file of reference outputs (qspec) is from an earlier version, and stays in use "
@@ -276,7 +276,7 @@ class Expectations:
                     "(`meshd pull`, then `meshd qspec`)"
                 )
 
-    def _have_recorded(self) -> bool:
+    def _ensure_recording(self) -> bool:
         """Start recording the reference outputs, unless a peer is already doing so.
 
         Return False if no peer is recording them and this node cannot.

@@ -118,10 +118,10 @@ class Prober:
                     await self._wakeup.wait()
 
     async def _probe(self, subject: Subject) -> None:
-        await self._bring_verdict(subject)
+        await self._probe_and_record(subject)
         self.wake()  # The next probe can start now.
 
-    async def _bring_verdict(self, subject: Subject) -> None:
+    async def _probe_and_record(self, subject: Subject) -> None:
         member = self._directory().get(subject.node_id)
         if member is None or subject_of(member.advert) != subject:
             return  # The peer has just left or changed its engine. `VerdictBook.observe` will drop the probe.

@@ -160,7 +160,7 @@ class VerifyingLoader:
             answers_alone = trial.records_here and info.layers == info.spec.whole
             if may_defer and answers_alone and self._later is not None:
                 self._log(f"layers {info.layers} serve only this device until the trial run has verified them")
-                await self._prove_later(engine)
+                await self._defer_self_check(engine)
                 return ""
             if not may_wait:
                 break
@@ -172,14 +172,14 @@ class VerifyingLoader:
             if not may_defer:
                 raise ModelNotFound(expected)  # Raising makes `DeferredSelfChecks` retry the check.
             self._log(f"layers {info.layers} are not verified: {expected}")
-            await self._prove_later(engine)
+            await self._defer_self_check(engine)
             return ""
         fault = await self._probe(engine, expected)
         if passed is not None and not fault:
             await trio.to_thread.run_sync(passed.add, *check)
         return fault
 
-    async def _prove_later(self, engine: Engine) -> None:
+    async def _defer_self_check(self, engine: Engine) -> None:
         if self._later is not None:
             await self._later.add(engine, partial(self._find_fault, engine, lambda *_: None, may_defer=False))
 

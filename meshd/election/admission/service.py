@@ -57,7 +57,7 @@ class AdmissionService:
         self._expectations = Expectations(
             store, served, fetcher.qspec, lambda text: log.emit("qspec", level="warning", text=text), self._peers_trial
         )
-        self._late_proofs = DeferredSelfChecks(self._on_late_proof)
+        self._deferred_checks = DeferredSelfChecks(self._on_deferred_check)
         self._book = VerdictBook(node_id, enabled=enabled)
         self._server = ProbeServer(lambda: served.engine)
         self._prober = Prober(
@@ -91,7 +91,7 @@ class AdmissionService:
                 nursery.start_soon(self._prober.run)
                 nursery.start_soon(self._expectations.run)
                 nursery.start_soon(self._seek_qspec)
-                nursery.start_soon(self._late_proofs.run)
+                nursery.start_soon(self._deferred_checks.run)
                 nursery.start_soon(self._spots.run)
         finally:
             unsubscribe()
@@ -117,7 +117,7 @@ class AdmissionService:
             with contextlib.suppress(MeshdError):
                 await self._expectations(spec.digest)
 
-    def _on_late_proof(self, layers: LayerRange, fault: str) -> None:
+    def _on_deferred_check(self, layers: LayerRange, fault: str) -> None:
         if fault:
             self._log.emit("failed", level="error", reason=fault)
         else:
@@ -151,7 +151,7 @@ class AdmissionService:
             passed=PassedChecks(folder.parent) if folder else None,
             on_failure=self._expectations.doubt,
             trial=self._expectations,
-            later=self._late_proofs,
+            later=self._deferred_checks,
             transfer_s=slowest_s(qspec_bytes(self._served.spec)) if self._served.spec else 0.0,
         )
 

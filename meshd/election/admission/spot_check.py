@@ -169,11 +169,11 @@ class SpotChecker:
         member = self._directory().get(node)
         if member is None:
             raise MeshdError("the replica is gone")
-        question = SpotRows(member.advert.offer.digest, member.advert.offer.generation, hop.layers, n, rows)
-        message = await ask_peer(self._links, node, question.message(), half_close=True)
+        request = SpotRows(member.advert.offer.digest, member.advert.offer.generation, hop.layers, n, rows)
+        message = await ask_peer(self._links, node, request.message(), half_close=True)
         if message is None:
             raise BadFrame("a spot check ended without an answer")
         answer = SpotAnswer.read_untrusted(message)
-        if (answer.digest, answer.generation, answer.n) != (question.digest, question.generation, n):
+        if (answer.digest, answer.generation, answer.n) != (request.digest, request.generation, n):
             raise BadFrame("the response came from a different engine than the one checked")
         return answer.rows

@@ -101,14 +101,14 @@ class EquipRun:
     ``guides`` holds the fleet's other devices, which the run queries about the room but does not change.
     """
 
-    def __init__(self, fleet: Fleet, wish: InstallOptions, cargo: WheelSet, place: Path) -> None:
-        self.fleet, self.wish, self.cargo = fleet, wish, cargo
+    def __init__(self, fleet: Fleet, install_options: InstallOptions, cargo: WheelSet, place: Path) -> None:
+        self.fleet, self.wish, self.cargo = fleet, install_options, cargo
         self.guides: list[Worker] = []
         self.plans: dict[Worker, DevicePlan] = {}
         self.room = RoomFacts()
         self._turn = threading.Lock()
         self._canary: Device | None = None  # This is the device that failed to restart with the new settings, if any.
-        self._installer = Installer(wish, cargo, fleet.ledger, place)
+        self._installer = Installer(install_options, cargo, fleet.ledger, place)
 
     def run(self) -> None:
         """Set up meshd on all devices, and record each failure in that device's result.

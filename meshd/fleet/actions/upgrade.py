@@ -23,11 +23,11 @@ from meshd.status.model import ModelState
 class Upgrade:
     """One run of `mass-equip upgrade`, which installs the new version and restarts the devices one at a time."""
 
-    def __init__(self, fleet: Fleet, wish: InstallOptions, cargo: WheelSet, place: Path) -> None:
-        self.fleet, self.wish, self.cargo = fleet, wish, cargo
+    def __init__(self, fleet: Fleet, install_options: InstallOptions, cargo: WheelSet, place: Path) -> None:
+        self.fleet, self.wish, self.cargo = fleet, install_options, cargo
         self._wanted: dict[Worker, Installation] = {}
         self._lacking: dict[Worker, str] = {}  # Each value explains why that device's engine failed to install.
-        self._installer = Installer(wish, cargo, fleet.ledger, place)
+        self._installer = Installer(install_options, cargo, fleet.ledger, place)
 
     def run(self) -> None:
         """Upgrade all devices and record failures in their outcomes. Raises LocalError if the room cannot serve."""

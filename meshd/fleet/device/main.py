@@ -198,9 +198,9 @@ def _install_service(_request: Request) -> dict[str, Any]:
 
 def _drain(request: Request) -> dict[str, Any]:
     """Drain the node and report any work still running, for the caller to decide on."""
-    patience_s = float(request["patience_s"])
-    words = ["drain", "--url", room.url(), "--timeout", str(patience_s)]
-    done = run([places.meshd(), *words], timeout_s=patience_s + 30)
+    timeout_s = float(request["patience_s"])
+    words = ["drain", "--url", room.url(), "--timeout", str(timeout_s)]
+    done = run([places.meshd(), *words], timeout_s=timeout_s + 30)
     return {"left": "" if done.code == 0 else done.last_line}
 
 

@@ -39,7 +39,7 @@ def rows(text: str, ignored: list[str]) -> Iterator[Row]:
     elif all(_only_hosts(cells) for _, cells in records):
         yield from ((f"line {number}", {"host": cell}) for number, cells in records for cell in cells if cell)
     else:
-        yield from _named((0, _guess_columns(records)), records, ignored)
+        yield from _named((0, _infer_columns(records)), records, ignored)
 
 
 def _records(text: str) -> list[Record]:
@@ -108,7 +108,7 @@ def _named(header: Record, records: Sequence[Record], ignored: list[str]) -> Ite
             yield f"line {number}", values
 
 
-def _guess_columns(records: Sequence[Record]) -> list[str]:
+def _infer_columns(records: Sequence[Record]) -> list[str]:
     """Infer the column names of a table that has no header row from what its values look like."""
     columns = [list(filter(None, column)) for column in zip_longest(*(cells for _, cells in records))]
     # The host column has the most values that look like addresses, or else the most distinct names, since user names

@@ -61,8 +61,8 @@ class Installation:
 class Installer:
     """Plans and builds environments on devices. ``place`` is this run's scratch folder."""
 
-    def __init__(self, wish: InstallOptions, cargo: WheelSet, ledger: Ledger, place: Path) -> None:
-        self._software_options, self._wheel_set, self._ledger, self._place = wish, cargo, ledger, place
+    def __init__(self, install_options: InstallOptions, cargo: WheelSet, ledger: Ledger, place: Path) -> None:
+        self._software_options, self._wheel_set, self._ledger, self._place = install_options, cargo, ledger, place
         self._llama = LlamaBuilds(ledger.folder / "wheels", cargo, place)
         self._bundles = Bundles(ledger.folder / "wheels")
         self._lock = threading.Lock()
@@ -93,11 +93,13 @@ class Installer:
         has = facts.software
         worker.doing("checking its software")
         engine = worker.device.options.engine
-        wish = dataclasses.replace(self._software_options, engine=engine)
-        llama = not wish.offline or any(
+        install_options = dataclasses.replace(self._software_options, engine=engine)
+        llama = not install_options.offline or any(
             wheels.package_of(wheel.name.partition("-")[0]) == PACKAGE for wheel in self._wheel_set.others
         )
-        extra, otherwise = (extra_for(wish, facts, room_engine=room_engine, llama=had) for had in (llama, False))
+        extra, otherwise = (
+            extra_for(install_options, facts, room_engine=room_engine, llama=had) for had in (llama, False)
+        )
         if extra and not has.engine:  # A partial engine from an interrupted run may be filling the disk.
             self._tidy(worker, DISK_MB[extra])
         # `worker.facts` now includes the space that was just freed.

@@ -66,7 +66,7 @@ def engine_of(models: str) -> str:
     return min(engines_of(models), key=("llama", "", "either", "hash").index)
 
 
-def extra_for(wish: InstallOptions, facts: DeviceFacts, *, room_engine: str = "", llama: bool = True) -> str:
+def extra_for(install_options: InstallOptions, facts: DeviceFacts, *, room_engine: str = "", llama: bool = True) -> str:
     """Return the pip extra that installs a device's engine: "gguf" (llama.cpp), "engine" (torch) or "" (none).
 
     An engine requested on the command line takes precedence. Otherwise the model decides, and the synthetic test model
@@ -74,26 +74,26 @@ def extra_for(wish: InstallOptions, facts: DeviceFacts, *, room_engine: str = ""
     provided that ``llama`` is true, which means that llama.cpp is available.
     """
     configured = "".join(re.findall(r'^model = "(.*)"', facts.config, re.MULTILINE))
-    if wish.model and wish.model != configured:
-        engine = engine_of(wish.model)
+    if install_options.model and install_options.model != configured:
+        engine = engine_of(install_options.model)
     else:
         # Keep the installed engine, because --gguf or --no-gguf may have overridden what the model's name implies.
         installed = {"gguf": "llama", "engine": "torch"}.get(facts.software.extra)
         engine = installed or (engine_of(configured) if configured else room_engine)
     if engine == "either":
         engine = room_engine if room_engine in ("torch", "llama") else "llama" if llama else "torch"
-    gguf = engine == "llama" if wish.gguf is None else wish.gguf
-    wanted = (gguf or engine != "hash") if wish.engine is None else wish.engine
+    gguf = engine == "llama" if install_options.gguf is None else install_options.gguf
+    wanted = (gguf or engine != "hash") if install_options.engine is None else install_options.engine
     return ("gguf" if gguf else "engine") if wanted else ""
 
 
 def obstacle(extra: str, facts: DeviceFacts) -> str:
     """Return why a device cannot use an engine, or "". Disk space is ignored if an engine is already installed."""
-    cure = "it could hold layers of a GGUF model (pass --gguf)"
+    remedy = "it could hold layers of a GGUF model (pass --gguf)"
     if extra == "engine" and (facts.termux or facts.arch not in ENGINE_ARCHS):
-        return f"there is no torch for {'Android' if facts.termux else facts.arch}; {cure}"
+        return f"there is no torch for {'Android' if facts.termux else facts.arch}; {remedy}"
     if extra == "engine" and facts.ram_mb < ENGINE_RAM_MB:
-        return f"torch needs {ENGINE_RAM_MB} MB of memory and it has {facts.ram_mb}; {cure}"
+        return f"torch needs {ENGINE_RAM_MB} MB of memory and it has {facts.ram_mb}; {remedy}"
     if extra and facts.disk_free_mb < DISK_MB[extra] and not facts.software.engine:
         return f"an engine needs {DISK_MB[extra]} MB of disk and {facts.disk_free_mb} are free"
     return ""

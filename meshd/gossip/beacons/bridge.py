@@ -25,9 +25,11 @@ POLL_S: Final = 0.2
 BACKLOG_BYTES: Final = 64 << 10  # At startup, this many bytes are read from the end of an existing file.
 
 if sys.platform == "win32":
-    _QUIETLY = 0  # No extra `os.open` flags are used on Windows, which cannot open a device in non-blocking mode.
+    _NONBLOCKING_OPEN_FLAGS = (
+        0  # No extra `os.open` flags are used on Windows, which cannot open a device in non-blocking mode.
+    )
 else:
-    _QUIETLY = os.O_NONBLOCK | os.O_NOCTTY
+    _NONBLOCKING_OPEN_FLAGS = os.O_NONBLOCK | os.O_NOCTTY
 # Input is read in chunks of this size. One holds about 200 beacons, and occupies the event loop for a few milliseconds.
 _CHUNK_BYTES: Final = 8 << 10
 # This many of the last bytes read are compared on the next read, to detect that the file was rewritten.
@@ -144,9 +146,11 @@ class _SpecialFile(_Bridge):
 
     @contextlib.asynccontextmanager
     async def opened(self) -> AsyncIterator[None]:
-        if not _QUIETLY:
+        if not _NONBLOCKING_OPEN_FLAGS:
             raise LocalError("only regular files work on Windows; pipe the device through --beacon -")
-        with FileIO(self._path, self._mode, opener=lambda path, flags: os.open(path, flags | _QUIETLY)) as self._file:
+        with FileIO(
+            self._path, self._mode, opener=lambda path, flags: os.open(path, flags | _NONBLOCKING_OPEN_FLAGS)
+        ) as self._file:
             yield
 
     async def _read(self) -> bytes:

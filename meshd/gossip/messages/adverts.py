@@ -42,7 +42,7 @@ from meshd.vocabulary import (
 
 # An encoded advertisement may have at most this size, so that it fits in one datagram together with the header and the
 # node's signed state.
-ADVERT_BYTES: Final = 820
+MAX_ADVERT_BYTES: Final = 820
 _MAX_UNIX_TIME: Final = (1 << 32) - 1
 MAX_ADDRESSES: Final = 16
 # An advertisement lists at most this many peers that this node's large packets do not reach (MTU black holes).
@@ -161,9 +161,9 @@ def encode_advert(advert: Advert) -> bytes:
     models. Raises ValueError if it still does not fit.
     """
     blob = _pack_advert(advert, len(advert.offers))
-    if len(blob) > ADVERT_BYTES:
+    if len(blob) > MAX_ADVERT_BYTES:
         blob = _pack_advert(_without_spares(advert), offers_that_fit(advert))
-    if len(blob) > ADVERT_BYTES:
+    if len(blob) > MAX_ADVERT_BYTES:
         raise ValueError(f"the advertisement of {advert.name} has {len(blob)} bytes with one address")
     return blob
 
@@ -171,7 +171,7 @@ def encode_advert(advert: Advert) -> bytes:
 def offers_that_fit(advert: Advert) -> int:
     """Return how many model offers fit within the advertisement's size limit."""
     count = len(advert.offers)
-    while count > 1 and len(_pack_advert(_without_spares(advert), count)) > ADVERT_BYTES:
+    while count > 1 and len(_pack_advert(_without_spares(advert), count)) > MAX_ADVERT_BYTES:
         count -= 1
     return count
 
@@ -210,7 +210,7 @@ def _pack_advert(advert: Advert, offers: int) -> bytes:
     packed = _conceal(packed, advert.offer)
     # The struct is converted to a dict to save bytes. msgspec gives a struct with this many fields the longer msgpack
     # map header, even if most fields are omitted.
-    while len(blob := pack(to_builtins(packed, builtin_types=(bytes,)))) > ADVERT_BYTES and len(addresses) > 1:
+    while len(blob := pack(to_builtins(packed, builtin_types=(bytes,)))) > MAX_ADVERT_BYTES and len(addresses) > 1:
         addresses.pop()
     return blob
 
@@ -220,7 +220,7 @@ def advert_untrusted(blob: bytes, node_id: NodeId, epoch: int, incarnation: int)
 
     The node id, epoch and incarnation are passed in, because they are not part of the encoded advertisement.
     """
-    read = _reveal(unpack_capped(blob, _Advert, ADVERT_BYTES))
+    read = _reveal(unpack_capped(blob, _Advert, MAX_ADVERT_BYTES))
     if not is_node_name(read.name):
         raise BadDatagram(f"{read.name!r} is not a node name")
     further = map(_reveal, _more_untrusted(read.more))

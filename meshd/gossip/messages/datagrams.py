@@ -29,7 +29,7 @@ from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct
 
-from meshd.gossip.messages.adverts import ADVERT_BYTES
+from meshd.gossip.messages.adverts import MAX_ADVERT_BYTES
 from meshd.gossip.messages.encoding import (
     PAYLOAD_BYTES,
     PackedId,
@@ -40,7 +40,7 @@ from meshd.gossip.messages.encoding import (
     unpack_capped,
 )
 from meshd.gossip.messages.health import HealthRecord, health_untrusted
-from meshd.gossip.messages.statements import HASH_BYTES, STATEMENT_BYTES, PackedVersion
+from meshd.gossip.messages.statements import HASH_BYTES, MAX_STATEMENT_BYTES, PackedVersion
 from meshd.links.codec import pack
 from meshd.vocabulary import WIRE, NodeId, is_compatible_wire
 
@@ -77,8 +77,8 @@ class SignedAdvert(Struct, frozen=True, array_like=True):
     The node's advertisement is attached if the sender considered it new.
     """
 
-    statement: Annotated[bytes, Meta(max_length=STATEMENT_BYTES)]
-    advert: Annotated[bytes, Meta(max_length=ADVERT_BYTES)] | None = None
+    statement: Annotated[bytes, Meta(max_length=MAX_STATEMENT_BYTES)]
+    advert: Annotated[bytes, Meta(max_length=MAX_ADVERT_BYTES)] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,7 +202,7 @@ def datagram_untrusted(data: bytes) -> Datagram:
         Kind(read.kind) if read.kind in _KINDS else Kind.NONE,
         read.seq,
         read.digest,
-        tuple(rumour for rumour in map(_decode_update, read.rumours) if rumour is not None),
+        tuple(update for update in map(_decode_update, read.rumours) if update is not None),
         tuple(map(health_untrusted, read.health)),
         NodeId(read.subject.hex()) if read.subject else None,
         tuple(NodeId(node.hex()) for node in read.wants[:MAX_PULL_IDS]),
@@ -217,8 +217,8 @@ def _decode_update(entries: list[Any]) -> GossipUpdate | None:
             return convert(rest, SignedAdvert)
         case Tag.SUSPECT | Tag.DEAD:
             read = convert(rest, _SuspicionReport)
-            subject, accuser = NodeId(read.node.hex()), NodeId(read.accuser.hex())
-            return SuspicionReport(subject, read.epoch, read.incarnation, accuser, dead=tag == Tag.DEAD)
+            subject, reporter = NodeId(read.node.hex()), NodeId(read.accuser.hex())
+            return SuspicionReport(subject, read.epoch, read.incarnation, reporter, dead=tag == Tag.DEAD)
         case Tag.JAM:
             return Jam(health_untrusted(convert(rest, _Jam).health))
         case _:

@@ -21,7 +21,7 @@ from meshd.vocabulary import NodeId
 # Hashes of statements and advertisements are truncated to this length.
 HASH_BYTES: Final = 8
 # A signed announcement that a node is alive or has left may have at most this size, including the signature.
-STATEMENT_BYTES: Final = 220
+MAX_STATEMENT_BYTES: Final = 220
 
 Sign = Callable[[bytes], bytes]
 Verify = Callable[[NodeId, bytes, bytes], bool]
@@ -85,8 +85,8 @@ def statement_untrusted(encoded: bytes) -> tuple[Statement, bytes, bytes]:
 
     The signed bytes and the signature are also returned, and the caller must verify them. Raises BadDatagram.
     """
-    signed = unpack_capped(encoded, _Signed, STATEMENT_BYTES)
-    read = unpack_capped(signed.body, _StatementBody, STATEMENT_BYTES)
+    signed = unpack_capped(encoded, _Signed, MAX_STATEMENT_BYTES)
+    read = unpack_capped(signed.body, _StatementBody, MAX_STATEMENT_BYTES)
     node = NodeId(read.node.hex())
     statement = Statement(node, read.epoch, read.incarnation, read.advert_hash, read.left, encoded, short_hash(encoded))
     return statement, signed.body, signed.signature

@@ -263,7 +263,7 @@ class ListService:
             if record.room not in self.table.keys:
                 self.table.restate(record)
 
-    def is_to_give_up(self, record: ListRecord) -> bool:
+    def must_delete_files(self, record: ListRecord) -> bool:
         """Return whether this device must delete a model's files.
 
         The deletion must have been issued in this device's room, by a node that knew about this device's latest
@@ -388,7 +388,7 @@ class ListService:
             self.heard.emit()
 
     def _deletions(self) -> dict[str, ListRecord]:
-        return {each.model.name: each for each in self.table.records() if each.deleted and self.is_to_give_up(each)}
+        return {each.model.name: each for each in self.table.records() if each.deleted and self.must_delete_files(each)}
 
     def _record_sent_state(self, peer: NodeId, *, older: bool) -> None:
         told = {node: each for node, each in self.own.told.items() if node != peer}

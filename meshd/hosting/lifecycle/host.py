@@ -127,7 +127,7 @@ class ModelHost:
             max_requests=config.max_sessions,
             max_relayed=config.max_sessions,
             drafts=self.drafts.sources,
-            guessing=self.drafts.guessing,
+            draft_estimate=self.drafts.draft_estimate,
             reclaim=self._reclaim,
             max_computing=config.batch + config.max_queue,
             planned_context=lambda: planned_context(self),
@@ -241,7 +241,7 @@ class ModelHost:
         self.residence = residence
         self.hidden = hidden
 
-    def note_contest(self, *, contested: bool) -> None:
+    def set_name_conflict(self, *, contested: bool) -> None:
         """Record whether another model in the room has the same name.
 
         During such a conflict, the node advertises how long it had served the model when the conflict began.

@@ -89,7 +89,7 @@ class HostTable:
         hosts = (host for host in self if host.served.local and host.served.local.folder == folder)
         return [layers for host in hosts for layers in host.serving.layers_in_use]
 
-    def rehearsals(self) -> list[HashModel]:
+    def synthetic_models(self) -> list[HashModel]:
         """Return this node's synthetic test models, which have no files."""
         return [slot.local.rehearsal for slot in self.slots if slot.local and slot.local.rehearsal]
 

@@ -96,8 +96,8 @@ class KvChange:
         if not progress <= self._seen:  # A load that fails and restarts does not count as progress.
             self._seen |= progress
             self.progressed_at = now
-        patience_s = FINISH_TIMEOUT_S if outdated else LOAD_STALL_TIMEOUT_S if loads else LOAD_START_TIMEOUT_S
-        has_stalled = now >= self.progressed_at + patience_s
+        timeout_s = FINISH_TIMEOUT_S if outdated else LOAD_STALL_TIMEOUT_S if loads else LOAD_START_TIMEOUT_S
+        has_stalled = now >= self.progressed_at + timeout_s
         is_idle = any(offer.residence and offer.residence.idle for offer in offers)
         expects_layers = outdated > 0 or (self.was_loaded and not is_idle)
         awaits_layers = expects_layers and not _cover_model(changed, judged=judged)

@@ -18,7 +18,7 @@ from meshd.planning.layout import working
 from meshd.vocabulary import Offer
 
 
-def namesakes(directory: Directory, name: str) -> dict[str, list[Offer]]:
+def name_conflicts(directory: Directory, name: str) -> dict[str, list[Offer]]:
     """Return the members' advertisements of models with this name, grouped by model digest."""
     found: dict[str, list[Offer]] = {}
     for member in working(directory):

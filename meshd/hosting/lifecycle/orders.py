@@ -15,7 +15,7 @@ from meshd.models.names import nearest_model
 from meshd.vocabulary import MAX_MODELS
 
 
-class NodeOrders:
+class NodeCommands:
     """Loads and unloads models on this node by user-supplied name. `ListEditor` handles room-wide changes."""
 
     def __init__(self, config: Config, hosting: HostingService) -> None:

@@ -140,7 +140,7 @@ class Participation:
         self._refusals = {name: each for name, each in self._refusals.items() if name in names}
         self._failed_fetches = {name: each for name, each in self._failed_fetches.items() if name in names}
 
-    def pass_on_asks(self) -> None:
+    def apply_load_requests(self) -> None:
         """Mark the most recently requested listed model as waiting for memory, so that it gets loaded.
 
         Older load requests are treated as already handled.

@@ -98,7 +98,7 @@ def reconcile(models: Mapping[str, DesiredModel], situation: Situation) -> dict[
     jobs = (
         *_delete_pending(situation),
         *_reconcile_slots(models, situation),
-        *_fill_places(models, situation),
+        *_fill_free_slots(models, situation),
         *_fetch_listed_metadata(situation),
     )
     plan: dict[str, list[Effect]] = {}
@@ -195,7 +195,7 @@ def _may_try(name: str, situation: Situation) -> bool:
 # --- models without a slot --------------------------------------------------------------------------------------------
 
 
-def _fill_places(models: Mapping[str, DesiredModel], situation: Situation) -> Iterator[_Job]:
+def _fill_free_slots(models: Mapping[str, DesiredModel], situation: Situation) -> Iterator[_Job]:
     """Yield a `Find` job for each wanted model that has no slot yet, up to `MAX_MODELS`.
 
     A model that is stopping counts towards the limit until it has stopped.

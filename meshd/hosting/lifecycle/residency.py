@@ -19,7 +19,7 @@ import trio
 from meshd.chain.entry.replicas import arriving, awaits_placement, spared
 from meshd.config import Config
 from meshd.directory import Directory, Member, Roster
-from meshd.election.demand import RECENT_S, ModelTurn
+from meshd.election.demand import RECENT_S, EvictionProtection
 from meshd.election.elector import ReplicaState
 from meshd.hosting.lifecycle.host import ModelHost
 from meshd.hosting.lifecycle.hosts import HostTable
@@ -49,7 +49,7 @@ class _Resident:
     host: ModelHost
     replica: Replica
     found_at: float
-    turn: ModelTurn = field(default_factory=ModelTurn)
+    turn: EvictionProtection = field(default_factory=EvictionProtection)
 
 
 class ResidencyService:
@@ -267,7 +267,7 @@ class ResidencyService:
             footprints = {each.host.digest: each.replica.footprint for each in residents}
             self._layout, self._views = layout_of(self._roster.directory, views, footprints), views
         self._outlook.see(self._layout, now)
-        self._too_large = set(filter(self._has_heard_all, views.keys() - self._outlook.contexts.keys()))
+        self._too_large = set(filter(self._all_memory_advertised, views.keys() - self._outlook.contexts.keys()))
         goal = self._outlook.goal.of_node(me)
         for resident in residents:
             host, replica = resident.host, resident.replica
@@ -289,7 +289,7 @@ class ResidencyService:
         if host.served.has_lost_memory and not (planned and planned.overflows):
             self._too_large.discard(host.digest)
 
-    def _has_heard_all(self, digest: str) -> bool:
+    def _all_memory_advertised(self, digest: str) -> bool:
         """Whether every node that may serve a model has advertised the memory that it has for it."""
         members = working(self._roster.directory)
         switching = switching_members(self._roster.directory.focused(digest), digest)
@@ -354,7 +354,7 @@ def _is_changing(member: Member, digest: str) -> bool:
     advert = member.advert
     if is_exclusive(advert) or all(offer.digest != digest for offer in advert.offers):
         return False
-    if advert.free_bytes is None or member.is_unheard:
+    if advert.free_bytes is None or member.is_unresponsive:
         return True
     for offer in advert.offers:
         # The node has only just found this offer's model, and has not advertised its memory use yet.

@@ -16,7 +16,7 @@ from meshd.eventlog import EventLog
 from meshd.hosting import model
 from meshd.hosting.lifecycle.reconcile import Adopt
 from meshd.hosting.lifecycle.store_writer import StoreWriter
-from meshd.hosting.lifecycle.wanted import rooms_offer
+from meshd.hosting.lifecycle.wanted import most_served_offer
 from meshd.hosting.wakeup import Wakeup
 from meshd.models.hash_model import is_hash_model
 from meshd.models.sharing.fetch import Fetcher
@@ -81,7 +81,7 @@ class NameSearch:
         return await in_store_thread(model.by_digest, digest, self._store)
 
     async def _from_peers(self) -> LocalModel | None:
-        offer = rooms_offer(self._roster.directory, self._config.model)
+        offer = most_served_offer(self._roster.directory, self._config.model)
         if offer is None or trio.current_time() < self._query_peers_at:
             return None
         try:

@@ -189,9 +189,9 @@ class HostingService:
         pending = self.participation.pending_deletes
         return tuple(model for model in self.reader.snapshot.whole if model.name not in pending)
 
-    def is_deleted(self, digest: str, is_rehearsal: bool) -> bool:
+    def is_deleted(self, digest: str, is_synthetic: bool) -> bool:
         """Return whether a model was deleted from the store or, if it has no files, from the model list."""
-        if is_rehearsal:
+        if is_synthetic:
             models = [record for record in self._list.table.records() if record.model.digest == digest]
             return bool(models) and all(record.deleted for record in models)
         is_known = self.reader.has_read and self.reader.fault is None
@@ -231,7 +231,7 @@ class HostingService:
             unavailable={
                 record.model.name for record in records if self.participation.why_unfetched(record.model.name)
             },
-            to_give_up={record.model.name for record in records if self._list.is_to_give_up(record)},
+            to_give_up={record.model.name for record in records if self._list.must_delete_files(record)},
             pending_deletes=frozenset(self.participation.pending_deletes),
             rekeyed=self._list.own.rekeyed,
             store=self.reader.snapshot if self.reader.has_read else None,
@@ -255,7 +255,7 @@ class HostingService:
         self._remember(models, situation)
         for name, effects in plan.items():
             self._begin(name, effects)
-        self.participation.pass_on_asks()
+        self.participation.apply_load_requests()
         self.choose_default()
         self.hosts.note_if_room_is_empty()
         self.decided.emit()
@@ -276,7 +276,7 @@ class HostingService:
             if slot.name in models and not state.is_adopting:
                 slot.follow(models[slot.name])
             if slot.host is not None:
-                slot.host.note_contest(contested=is_contested(state, situation.directory))
+                slot.host.set_name_conflict(contested=is_contested(state, situation.directory))
                 slot.host.served.allow_overflow(allowed=situation.table.overflows(slot.host.digest))
         # The advertisement depends on why each model is served (its origin), so it must be refreshed.
         if origins != [slot.origin for slot in self.hosts.slots]:
@@ -453,15 +453,15 @@ class HostingService:
         From now on the model goes by the store's name for it. If another slot has that name, it serves the model.
         """
         name = local.spec.name
-        namesake = self._slot(name)
-        if namesake is not None and namesake.phase is SlotPhase.FAILED:
-            self.hosts.remove(namesake)
-            namesake = None
+        name_conflict = self._slot(name)
+        if name_conflict is not None and name_conflict.phase is SlotPhase.FAILED:
+            self.hosts.remove(name_conflict)
+            name_conflict = None
         if slot.origin is Origin.LIST and name != slot.name:
             # The name resolved to a different model. Delay the retry to avoid a busy loop.
             self._retry_at[slot.name] = trio.current_time() + FETCH_RETRY_S
         self.own_models.rename(slot.name, name)
-        if namesake is None:
+        if name_conflict is None:
             slot.follow(replace(slot.wanted, name=name))
         if slot.config.model is None:
             self._note_adoption(local.spec.digest)

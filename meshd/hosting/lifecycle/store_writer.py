@@ -110,7 +110,7 @@ class StoreWriter:
         if not still_holds(effect, self._list.table):
             return False
         name = effect.replaced
-        ground = await self._evictor.ground_for_replaced(effect.name, name)
+        ground = await self._evictor.reason_to_delete_replaced(effect.name, name)
         async with self.deleting:
             if not still_holds(effect, self._list.table):
                 return False

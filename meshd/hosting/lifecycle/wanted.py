@@ -4,7 +4,7 @@ There are five sources, in this order:
 
 1. The node's settings (``--model``).
 2. Models that an operator loaded, which persist across restarts.
-3. Name conflicts, which may give one of those names to another digest (`namesakes`).
+3. Name conflicts, which may give one of those names to another digest (`name_conflicts`).
 4. The model list, which fills the remaining slots.
 5. The peers' most common model, if the node has none of its own.
 """
@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 
 from meshd.directory import Directory
 from meshd.gossip.room_list.messages import ListRecord
-from meshd.hosting.lifecycle.namesakes import namesakes, prevailing
+from meshd.hosting.lifecycle.namesakes import name_conflicts, prevailing
 from meshd.hosting.lifecycle.situation import Origin, OwnEntry, Situation, SlotPhase, SlotState
 from meshd.models.hash_model import is_hash_model
 from meshd.models.names import find_model
@@ -90,7 +90,7 @@ def is_contested(slot: SlotState, directory: Directory) -> bool:
     """
     if is_hash_model(slot.name):
         return False
-    sides = namesakes(directory, slot.name)
+    sides = name_conflicts(directory, slot.name)
     return len(sides) > 1 and slot.digest in sides
 
 
@@ -101,7 +101,7 @@ def _expected_digest(slot: SlotState, situation: Situation) -> str:
     """
     if not is_contested(slot, situation.directory):
         return slot.digest
-    sides = namesakes(situation.directory, slot.name)
+    sides = name_conflicts(situation.directory, slot.name)
     latest = situation.table.latest_digest(slot.name)
     if latest in sides:
         return latest
@@ -159,7 +159,7 @@ def _to_adopt(situation: Situation, models: list[DesiredModel]) -> Offer | None:
     has_own = config.model is not None or any(model.origin is not Origin.LIST for model in models)
     if has_own or len(models) >= MAX_MODELS:
         return None
-    offer = rooms_offer(situation.directory)
+    offer = most_served_offer(situation.directory)
     is_empty = all(model.awaits_files for model in models)
     if offer is None or (is_empty and not situation.has_served):
         return offer
@@ -186,7 +186,7 @@ def _is_free(listed: DesiredModel | None, offer: Offer, situation: Situation) ->
     return is_stuck and listed.digest != offer.digest and situation.slot_named(listed.name) is None
 
 
-def rooms_offer(directory: Directory, name: str | None = None) -> Offer | None:
+def most_served_offer(directory: Directory, name: str | None = None) -> Offer | None:
     """Return an offer of the model that most peers serve under ``name``, or as their first model if no name is given.
 
     Dead and departed members are ignored, because their stale advertisements remain after a model change.

@@ -22,7 +22,7 @@ _OVERDUE_CHUNKS: Final = 4
 _OVERDUE_S: Final = 10.0
 
 
-def slowing_of(spec: ModelSpec) -> float:
+def cost_growth_per_token(spec: ModelSpec) -> float:
     """Return how much each preceding token adds to a token's prefill time, as a fraction of the first token's time."""
     if spec.dtype == "hash":
         return 0.0
@@ -38,7 +38,7 @@ class PrefillPace:
     """Estimates the remaining time of a prefill from the speed of its completed chunks.
 
     ``read`` is the token position at which the prefill starts. ``slowing`` is the expected growth of the cost per
-    token, from `slowing_of`.
+    token, from `cost_growth_per_token`.
     """
 
     def __init__(self, read: int, now: float, *, slowing: float) -> None:

@@ -15,7 +15,7 @@ from meshd.directory import Roster
 from meshd.eventlog import EventLog
 from meshd.hosting.prompts.board import PromptBoard
 from meshd.hosting.prompts.history import PastPrompt, PrefixMatch, PromptHistory, holders_of
-from meshd.hosting.prompts.time_left import PrefillPace, slowing_of
+from meshd.hosting.prompts.time_left import PrefillPace, cost_growth_per_token
 from meshd.inference.schedule import ID_BYTES
 from meshd.models.sizes.kv_budget import RecurrentSpec, WindowedSpec
 from meshd.status.documents import ReadingRow, ReadPrompt, to_json
@@ -97,7 +97,7 @@ class _WatchedRequest:
         if not before.session:
             self._begin()
         if (progress.route, progress.cached) != (before.route, before.cached):
-            self._pace = PrefillPace(progress.read, now, slowing=slowing_of(self._watch.spec))
+            self._pace = PrefillPace(progress.read, now, slowing=cost_growth_per_token(self._watch.spec))
         elif self._pace is not None and progress.read > before.read:
             self._pace.advance(progress.read, now)
             if now >= self._line_at:

@@ -44,7 +44,7 @@ from meshd.inference.engines import ENGINES, engine_of
 from meshd.inference.served import ServedModel
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.links.interface import Links, Message, Stream
-from meshd.models.catalog import helps_on_shared_processor, sibling_of
+from meshd.models.catalog import draft_model_of, helps_on_shared_cpu
 from meshd.models.hash_draft import parse_hash_draft
 from meshd.models.hash_model import HashModel, is_hash_model
 from meshd.models.sharing.fetch import Fetcher
@@ -104,7 +104,7 @@ class DraftService:
         self._loaded: LocalDrafter | None = None
         # This holds the draft model's acceptance statistics and the peers that can run it. It is None if no draft model
         # is expected to be available.
-        self._guesses: tuple[DraftModel, DraftPeers] | None = None
+        self._draft_providers: tuple[DraftModel, DraftPeers] | None = None
         self._nursery: trio.Nursery | None = None  # This is set while `run` is active.
         self._asked_at = trio.current_time()
         self._lines = trio.CapacityLimiter(MAX_REMOTE_DRAFT_STREAMS)
@@ -123,23 +123,23 @@ class DraftService:
     @property
     def warnings(self) -> tuple[str, ...]:
         """Warnings about speculative decoding, for ``/status``."""
-        trouble = self._problem if self._name and not self.guessing().nodes else ""
-        trouble = self._load_delay() or trouble
+        problem = self._problem if self._name and not self.draft_estimate().nodes else ""
+        problem = self._load_delay() or problem
         if (
-            self._guesses
-            and (known := self._guesses[0]).tried >= _MIN_DRAFT_SAMPLES
+            self._draft_providers
+            and (known := self._draft_providers[0]).tried >= _MIN_DRAFT_SAMPLES
             and known.right < _MIN_ACCEPTANCE_RATE * known.tried
         ):
-            trouble = f"only {known.right} of its {known.tried} draft tokens were accepted"
+            problem = f"only {known.right} of its {known.tried} draft tokens were accepted"
         of_model = (
-            trouble and f"the draft model {self._name or 'of another node'} does not speed up generation: {trouble}"
+            problem and f"the draft model {self._name or 'of another node'} does not speed up generation: {problem}"
         )
         of_head = self._served.engine.health().draft_warning if self._served.engine else ""
         return tuple(filter(None, (of_head, of_model, self._off_gpu)))
 
     def _load_delay(self) -> str:
         """Return why the draft model's load is postponed; "" if it is not, or if another node drafts meanwhile."""
-        if self.guessing().nodes:
+        if self.draft_estimate().nodes:
             return ""
         if self._awaits_pause:
             return "its load waits for a pause between requests"
@@ -147,13 +147,13 @@ class DraftService:
             return "it stays unloaded while the device's owner needs the memory"
         return ""
 
-    def guessing(self) -> DraftEstimate:
+    def draft_estimate(self) -> DraftEstimate:
         """Return the expected acceptance rate and cost of drafting, which are used to choose a route.
 
         The estimate is for the draft model if one is ready, and otherwise for the target model's own draft head.
         """
-        if self._guesses is not None and (ready := self._guesses[1].ready((), self._loaded)):
-            return DraftEstimate(self._guesses[0].chance, next(iter(ready.values())).time.seconds, tuple(ready))
+        if self._draft_providers is not None and (ready := self._draft_providers[1].ready((), self._loaded)):
+            return DraftEstimate(self._draft_providers[0].chance, next(iter(ready.values())).time.seconds, tuple(ready))
         has_head = own_head in self.sources and self._served.local is not None and self._served.local.draft_head
         return (
             DraftEstimate(DEFAULT_ACCEPTANCE_RATE, head_gain=partial(expected_gain, at_exit=True))
@@ -174,8 +174,8 @@ class DraftService:
                 self._nursery = None
 
     async def _keep_model(self, large: LocalModel, serving: ServingService, nursery: trio.Nursery) -> None:
-        if self._name or (large.draft_head is None and sibling_of(large.spec.name)):
-            self._guesses = DraftModel(nursery), DraftPeers(self._roster, self._links, large.spec, nursery)
+        if self._name or (large.draft_head is None and draft_model_of(large.spec.name)):
+            self._draft_providers = DraftModel(nursery), DraftPeers(self._roster, self._links, large.spec, nursery)
             nursery.start_soon(self._await_sibling, large, serving)
         else:
             await self._first_invited.wait()
@@ -222,10 +222,10 @@ class DraftService:
 
     async def _await_sibling(self, large: LocalModel, serving: ServingService) -> None:
         """Use a small model of the same family as the draft model, once it is stored and can speed up decoding."""
-        while not self._name and (sibling := sibling_of(large.spec.name)):
+        while not self._name and (sibling := draft_model_of(large.spec.name)):
             has_idle_time = serving.placement.gpus or len(self._roster.directory.holders(large.spec.digest)) > 1
             kernels = self._served.engine.info.kernels if self._served.engine else ""
-            if (has_idle_time or helps_on_shared_processor(large.spec.name, kernels)) and not self._wanted:
+            if (has_idle_time or helps_on_shared_cpu(large.spec.name, kernels)) and not self._wanted:
                 # An unreadable store is ignored here, because the target model's services report it.
                 with suppress(MeshdError):
                     found = await in_store_thread(model.stored_sibling, sibling, self._store)
@@ -257,9 +257,9 @@ class DraftService:
 
     def _small_model(self, request: GenerationRequest, wake: Wake, route: Route) -> Drafts | None:
         self._note_request()
-        if self._guesses is None:
+        if self._draft_providers is None:
             return None
-        known, peers = self._guesses
+        known, peers = self._draft_providers
         peers.seek(route, self._loaded, self._model_id, own_is_coming=self._wanted and not self._problem)
         return known.begin(request, wake, peers.ready(route, self._loaded))
 
@@ -392,7 +392,7 @@ class DraftService:
         finally:
             self._loaded = None
             loaded.close()
-            self._pause_s = INITIAL_BACKOFF_S if loaded.has_guessed else self._pause_s
+            self._pause_s = INITIAL_BACKOFF_S if loaded.has_drafted else self._pause_s
             with trio.CancelScope(shield=True):
                 await loaded.engine.aclose()
 

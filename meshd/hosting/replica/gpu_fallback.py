@@ -66,13 +66,13 @@ class GpuFallback:
         self._faults: dict[str, str] = {}
         # These GPUs were excluded after a multi-GPU failure, and may not be the cause.
         self._suspects: dict[str, str] = {}
-        self._retreats = 0
+        self._oom_retries = 0
         self._lost_at = -math.inf
         self._repeated_loss = ""
 
     def lost(self, reason: str) -> None:
         """Record that the engine has crashed or hung."""
-        if self._takes_less(reason):
+        if self._reduce_gpu_limits(reason):
             return
         now = trio.current_time()
         if self._placement.gpu and now - self._lost_at < REPEATED_FAILURE_WINDOW_S:
@@ -92,18 +92,18 @@ class GpuFallback:
             except EngineFailed as error:
                 if not self._placement.gpu:
                     raise
-                if not self._takes_less(error.message):
+                if not self._reduce_gpu_limits(error.message):
                     await self._leave_gpu(f"failed: {error.message}")
 
-    def _takes_less(self, reason: str) -> bool:
+    def _reduce_gpu_limits(self, reason: str) -> bool:
         """Lower the GPUs' memory limits after an out-of-memory failure, and return whether they were lowered.
 
         The node's total capacity is unchanged, because the weights that move to RAM only need to be memory-mapped.
         """
         before = self._placement
-        if not (before.gpus and is_out_of_memory(reason)) or self._retreats >= MAX_OOM_RETRIES:
+        if not (before.gpus and is_out_of_memory(reason)) or self._oom_retries >= MAX_OOM_RETRIES:
             return False
-        self._retreats += 1
+        self._oom_retries += 1
         occupied_mb = self._occupied_mb()
         gpus = tuple(
             GpuLimit(gpu.name, int(OOM_BACKOFF_FACTOR * occupied_mb.get(gpu.name, gpu.size_mb))) for gpu in before.gpus
@@ -133,5 +133,5 @@ class GpuFallback:
             raise EngineFailed(error.message) from None
         self._faults = faults
         self._suspects = suspects
-        self._retreats = 0
+        self._oom_retries = 0
         self._on_move(self._placement)

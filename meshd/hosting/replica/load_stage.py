@@ -182,7 +182,7 @@ def log_worker_line(line: str) -> None:
     logging.getLogger("meshd.daemon").info("worker: %s", line)
 
 
-def cuts_for(directory: Directory, digest: str, layers: LayerRange) -> tuple[int, ...]:
+def inner_boundaries(directory: Directory, digest: str, layers: LayerRange) -> tuple[int, ...]:
     """Return the boundaries of other nodes' ranges within ``layers``, where routes may enter and leave.
 
     Only the most frequent are kept, since each slows an engine that splits its layers.
@@ -232,7 +232,7 @@ class StageLoader:
         spawn = partial(self._spawn, layers, generation, progress=progress)
         prepare = partial(self._prepare, layers, progress)
         with suppress(WeightsDamaged):
-            if await self._loads_ahead(layers):
+            if await self._loads_while_fetching(layers):
                 return await spawn(await self._memory_options(layers), fetch=prepare)
             return await spawn(await prepare())
         # The engine reported only the first damage that it found, so check all layers.
@@ -258,7 +258,7 @@ class StageLoader:
         self._nursery.start_soon(self._kv.share_with, engine)
         return engine
 
-    async def _loads_ahead(self, layers: LayerRange) -> bool:
+    async def _loads_while_fetching(self, layers: LayerRange) -> bool:
         """Return whether the worker should start before the download ends, and repack each layer's weights on arrival."""
         served = self._local
         packs = engine_of(served.spec.dtype).checks_weights and not (self._placement.gpus or served.embedder)
@@ -301,7 +301,7 @@ class StageLoader:
             prefix_bytes=None if config.prefix_cache_mb is None else config.prefix_cache_mb * MB,
             prefix_ttl_s=config.prefix_cache_ttl,
             yields=bool(config.yield_),
-            cuts=cuts_for(self._roster.directory, spec.digest, layers),
+            cuts=inner_boundaries(self._roster.directory, spec.digest, layers),
             embeds=self._local.embedder is not None,
         )
 
@@ -373,8 +373,8 @@ class StageLoader:
         try:
             record = served.draft_head or await self._weights.later_sidecar(served, DRAFT_HEAD)
             if record is None:
-                cure = f"`meshd stop {spec.name} --room` and then `meshd run {spec.name}` fetch it"
-                return 0, (no_draft_head(f"no device has it; {cure}"),)
+                remedy = f"`meshd stop {spec.name} --room` and then `meshd run {spec.name}` fetch it"
+                return 0, (no_draft_head(f"no device has it; {remedy}"),)
             await self._weights.ensure_sidecar(served, DRAFT_HEAD, record, progress)
             if not spec.tied:  # The draft head needs the embedding table, which is stored with the first layer.
                 await self._weights.ensure(served, LayerRange(0, 1), progress)

@@ -109,23 +109,23 @@ def cpu_placement(config: Config, engine: str = "") -> Placement:
     return Placement(measured_capacity_mb(offer.ram / MB, runtime_mb), offer=offer)
 
 
-def _beside_runtime(processor: Placement, served: LocalModel) -> Placement:
+def _beside_runtime(cpu: Placement, served: LocalModel) -> Placement:
     """Return the CPU placement with its automatic capacity recomputed for this model's runtime overhead."""
-    if processor.offer is None or served.folder is None:
-        return processor
-    return replace(processor, capacity_mb=measured_capacity_mb(processor.offer.ram / MB, runtime_mb_of(served.spec)))
+    if cpu.offer is None or served.folder is None:
+        return cpu
+    return replace(cpu, capacity_mb=measured_capacity_mb(cpu.offer.ram / MB, runtime_mb_of(served.spec)))
 
 
-def _own_mb(gpu: device.Gpu, processor: Placement) -> int:
+def _own_mb(gpu: device.Gpu, cpu: Placement) -> int:
     """Return the MB of a GPU's free memory that the CPU capacity does not already include."""
     if not gpu.integrated:
         return gpu.free_bytes // MB
-    return processor.offer.beyond_ram(gpu) // MB if processor.offer else 0
+    return cpu.offer.beyond_ram(gpu) // MB if cpu.offer else 0
 
 
-def _must_be_faster(config: Config, gpu: device.Gpu, processor: Placement) -> bool:
+def _must_be_faster(config: Config, gpu: device.Gpu, cpu: Placement) -> bool:
     """Return whether ``--device auto`` requires this GPU to beat the CPU, as it does for most small integrated GPUs."""
-    is_modest = gpu.integrated and gpu.backend != "mps" and _own_mb(gpu, processor) <= _LARGE_INTEGRATED_GPU_MB
+    is_modest = gpu.integrated and gpu.backend != "mps" and _own_mb(gpu, cpu) <= _LARGE_INTEGRATED_GPU_MB
     return config.device == "auto" and is_modest
 
 
@@ -192,10 +192,10 @@ async def expected_gpu_mb(config: Config, kind: EngineKind) -> int:
         listed = await listed_by(str(kind.gpus))
     except EngineFailed:  # `place` reports this error later.
         return 0
-    processor = cpu_placement(config)
-    gpus = [gpu for gpu in ranked(config, listed) if not _must_be_faster(config, gpu, processor)]
+    cpu = cpu_placement(config)
+    gpus = [gpu for gpu in ranked(config, listed) if not _must_be_faster(config, gpu, cpu)]
     taken = [gpu for gpu in gpus if gpu is gpus[0] or _adds_to(gpus[0], gpu)]
-    return offloaded(config, processor, taken).capacity_mb - processor.capacity_mb if taken else 0
+    return offloaded(config, cpu, taken).capacity_mb - cpu.capacity_mb if taken else 0
 
 
 async def place(
@@ -232,9 +232,9 @@ async def cpu_read_speed(config: Config, served: LocalModel, *, remembers: bool 
         return 0
 
 
-async def _choose(config: Config, served: LocalModel, processor: Placement, faults: Mapping[str, str]) -> Placement:
+async def _choose(config: Config, served: LocalModel, cpu: Placement, faults: Mapping[str, str]) -> Placement:
     if config.device == "cpu":
-        return processor
+        return cpu
     kind = engine_of(served.spec.dtype) if served.folder is not None else None
     if kind is None or kind.gpus is None:
         cause = f"{served.spec.name} is computed on the CPU only"
@@ -243,16 +243,16 @@ async def _choose(config: Config, served: LocalModel, processor: Placement, faul
     elif not kind.installed:
         cause = kind.missing(served.spec.dtype)
     elif config.device == "auto" and (config.capacity_mb == 0 or not kind.may_have_gpus()):
-        return processor
+        return cpu
     else:
-        found, objections = await _on_gpus(config, served, processor, faults)
+        found, objections = await _on_gpus(config, served, cpu, faults)
         if found or config.device == "auto":
-            return _explained(found or processor, served.spec.name, objections)
-        cure = "it needs a driver, and a build with its backend (docs/gpus.md)"
-        cause = "; ".join(objections) or f"{kind.packages[0]} finds no such GPU: {cure}"
+            return _explained(found or cpu, served.spec.name, objections)
+        remedy = "it needs a driver, and a build with its backend (docs/gpus.md)"
+        cause = "; ".join(objections) or f"{kind.packages[0]} finds no such GPU: {remedy}"
         cause += "; --device cpu or auto takes the CPU"
     if config.device == "auto":
-        return processor
+        return cpu
     raise UsageError(f"--device {config.device}: {cause}")
 
 
@@ -265,7 +265,7 @@ def _explained(placement: Placement, model: str, objections: Sequence[str]) -> P
 
 
 async def _on_gpus(
-    config: Config, served: LocalModel, processor: Placement, faults: Mapping[str, str]
+    config: Config, served: LocalModel, cpu: Placement, faults: Mapping[str, str]
 ) -> tuple[Placement | None, list[str]]:
     """Return the placement on the usable GPUs, or None, and the reasons why other GPUs were rejected."""
     kind = engine_of(served.spec.dtype)
@@ -279,15 +279,15 @@ async def _on_gpus(
     for gpu in ranked(config, gpus):
         if taken and not (offloads and _adds_to(taken[0], gpu)):
             continue
-        objection = _too_small(config, served.spec, processor, gpu, offloads=offloads)
-        objection = objection or faults.get(gpu.name) or await _rejection_reason(config, kind, gpu, processor)
+        objection = _too_small(config, served.spec, cpu, gpu, offloads=offloads)
+        objection = objection or faults.get(gpu.name) or await _rejection_reason(config, kind, gpu, cpu)
         if objection:
             objections.append(f"{gpu} {objection}")
         else:
             taken.append(gpu)
     if not taken:
         return None, objections
-    return offloaded(config, processor, taken) if offloads else undivided(config, processor, taken[0]), objections
+    return offloaded(config, cpu, taken) if offloads else undivided(config, cpu, taken[0]), objections
 
 
 def _adds_to(first: device.Gpu, other: device.Gpu) -> bool:
@@ -298,16 +298,16 @@ def _adds_to(first: device.Gpu, other: device.Gpu) -> bool:
     return not other.integrated and other.backend == first.backend
 
 
-def _too_small(config: Config, spec: ModelSpec, processor: Placement, gpu: device.Gpu, *, offloads: bool) -> str:
+def _too_small(config: Config, spec: ModelSpec, cpu: Placement, gpu: device.Gpu, *, offloads: bool) -> str:
     """Return a message if a GPU has too little memory for the model, else ""."""
-    size_mb = gpu_limit_mb(config, gpu, processor)
+    size_mb = gpu_limit_mb(config, gpu, cpu)
     if offloads:
         needed_mb = _smallest_part_mb(spec)
         if size_mb < needed_mb and config.device == "auto":
             return f"has room for {size_mb} MB, and the model's smallest part takes {needed_mb} MB"
         return ""
     needed_mb = _needed_mb(config, spec)
-    if undivided(config, processor, gpu, needed_mb) is None:
+    if undivided(config, cpu, gpu, needed_mb) is None:
         size_mb = min(size_mb, measured_capacity_mb(gpu.free_bytes / MB))
         return f"has room for {size_mb} of {needed_mb} MB (--device gpu takes the layers that fit)"
     return ""
@@ -319,9 +319,9 @@ def _smallest_part_mb(spec: ModelSpec) -> int:
     return -(-(spec.head_bytes + min(size - sum(experts) for size, experts in sizes)) // MB)
 
 
-async def _rejection_reason(config: Config, kind: EngineKind, gpu: device.Gpu, processor: Placement) -> str:
+async def _rejection_reason(config: Config, kind: EngineKind, gpu: device.Gpu, cpu: Placement) -> str:
     """Run a test computation on a GPU. Return the reason if the GPU fails or is too slow, and otherwise ""."""
-    must_be_faster = _must_be_faster(config, gpu, processor)
+    must_be_faster = _must_be_faster(config, gpu, cpu)
     override = "(--device gpu takes it anyway)"
     if kind.gpu_trial is None:
         return f"is integrated, and not known to be faster {override}" if must_be_faster else ""
@@ -400,7 +400,7 @@ async def _timed(module: str, name: str, threads: int, config: Config, folder: P
     if key in _passed:
         return _passed[key]
     checks = PassedChecks(folder.parent) if folder else None
-    check = key, str(config.state), str(folder), sorted(device.processor_features())
+    check = key, str(config.state), str(folder), sorted(device.cpu_features())
     speed = await trio.to_thread.run_sync(checks.result_of, check) if checks else None
     if not speed:
         if name == PROCESSOR:

@@ -339,7 +339,7 @@ class Replica:
 
         Draft models cannot borrow the reserved memory. See `NodeMemory.reclaim` for the result.
         """
-        return self._memory.reclaim(self, self.kv.takeover_bytes(tokens))
+        return self._memory.reclaim(self, self.kv.failover_bytes(tokens))
 
     async def run(self, load: Loader, hand_over: HandOver, epoch: int, on_lost: Callable[[str], None]) -> None:
         """Run the election and the engines until cancelled. ``on_lost`` is called with the reason when an engine dies."""

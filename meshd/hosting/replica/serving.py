@@ -42,7 +42,7 @@ from meshd.models.formats.sidecars import PROJECTOR
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.storage.store import LocalModel
 from meshd.planning.assign import smallest_layer_mb
-from meshd.planning.footprint import check_fit, uncut_note
+from meshd.planning.footprint import check_fit, unshardable_note
 from meshd.planning.settings import ElectionSettings
 from meshd.status.model import ENTRY_ONLY, NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import Capability, LayerRange, NodeId
@@ -154,7 +154,7 @@ class ServingService:
         if needed_mb <= capacity_mb:
             return NO_REASON
         what = "no layer, which takes"
-        if uncut_note(local.spec, local.stride):
+        if unshardable_note(local.spec, local.stride):
             what = "too little for a model that cannot be sharded and takes"
         text = f"its {capacity_mb} MB hold {what} {needed_mb} MB: free memory there, or raise --capacity-mb"
         return Reason(ReasonCode.DEVICE_TOO_SMALL, text)
@@ -207,7 +207,7 @@ class ServingService:
             nursery.start_soon(self._disk.run, self.integrity.polled)
             nursery.start_soon(self.integrity.run)
             nursery.start_soon(self._handle_tokenizer_commands)
-            nursery.start_soon(self._keep_starting_text, nursery, served)
+            nursery.start_soon(self._start_tokenizer_with_retries, nursery, served)
             replica = self.replica = Replica(
                 self._roster,
                 self._log,
@@ -246,7 +246,7 @@ class ServingService:
             nursery, served.folder, log=log_worker_line, generation_config=self._config.generation_config
         )
 
-    async def _keep_starting_text(self, nursery: trio.Nursery, served: LocalModel) -> None:
+    async def _start_tokenizer_with_retries(self, nursery: trio.Nursery, served: LocalModel) -> None:
         """Start the tokenizer, and retry after temporary failures such as a lack of memory."""
         while True:
             final = await self._start_text(nursery, served)
@@ -330,7 +330,7 @@ class ServingService:
         await self._engines_changed.until(lambda: not self.lacking)
         # Try the tokenizer again, because some vocabularies can be read only by the engine that was just installed.
         if self.served.text is None:
-            nursery.start_soon(self._keep_starting_text, nursery, served)
+            nursery.start_soon(self._start_tokenizer_with_retries, nursery, served)
 
     async def _load(
         self,

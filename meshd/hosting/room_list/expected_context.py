@@ -25,11 +25,11 @@ class ExpectedContexts:
         A store may contain hundreds of models, so each call plans only one, and new models go first. ``room_for``
         returns the devices that would serve the model with a given digest.
         """
-        beside = [(room_for(each.spec.digest).as_it_limits(each), each) for each in loaded]
+        beside = [(room_for(each.spec.digest).with_binding_disk_limits(each), each) for each in loaded]
         models = {each.spec.digest: each for each in pulled}
         self._planned = {digest: known for digest, known in self._planned.items() if digest in models}
         for digest in [*(digest for digest in models if digest not in self._planned), *self._planned]:
-            wanted = [*beside, (room_for(digest).as_it_limits(models[digest]), models[digest])]
+            wanted = [*beside, (room_for(digest).with_binding_disk_limits(models[digest]), models[digest])]
             if digest not in self._planned or self._planned[digest][0] != wanted:
                 self._planned.pop(digest, None)  # Reinserting at the end updates the models in round-robin order.
                 self._planned[digest] = wanted, plan_models(wanted)[-1].context

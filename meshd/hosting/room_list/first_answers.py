@@ -14,7 +14,7 @@ from meshd.planning.layout import working
 from meshd.vocabulary import LayerRange
 
 
-class FirstAnswers:
+class ReadyTimeEstimator:
     """Estimates the time until each model can serve its first response. Each call also samples the progress rate."""
 
     def __init__(self, node: HostingNode, *, model_list: ListService, hosts: HostTable) -> None:

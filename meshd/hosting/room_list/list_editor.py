@@ -21,7 +21,7 @@ from meshd.gossip.room_list.messages import MAX_PULLS, REASON_CHARS, ListEntry, 
 from meshd.gossip.room_list.service import ListService, wall_us
 from meshd.hosting import model
 from meshd.hosting.lifecycle.deletions import deletion_by_copy, deletions_of_downloads
-from meshd.hosting.lifecycle.orders import NodeOrders
+from meshd.hosting.lifecycle.orders import NodeCommands
 from meshd.hosting.lifecycle.reconcile import UNLISTED
 from meshd.hosting.lifecycle.service import HostingService
 from meshd.hosting.lifecycle.situation import Origin
@@ -32,7 +32,7 @@ from meshd.models.names import (
     exact_model,
     existing_spelling,
     find_model,
-    is_outranked,
+    is_name_shadowed,
     names_of_digest,
     nearest_model,
     with_host,
@@ -117,7 +117,7 @@ class ListEditor:
         self._hosts = hosting.hosts
         self._reader = hosting.reader
         self._store = hosting.reader.store
-        self.orders = NodeOrders(config, hosting)  # This handles changes that affect only this node.
+        self.orders = NodeCommands(config, hosting)  # This handles changes that affect only this node.
         # This holds the running and failed jobs that add a model, keyed by model name.
         self._additions: dict[str, Addition] = {}
         self.changed: Signal[[]] = Signal()
@@ -137,7 +137,7 @@ class ListEditor:
         reported = (each for _, report in self._list.reports()[1:] if report for each in report.pulled)
         in_use = [*found, *self.offered()]
         for each in (*self._hosting.pulled(), *reported):
-            if not is_outranked(each.name, in_use):
+            if not is_name_shadowed(each.name, in_use):
                 found.setdefault(each.name, each)
         return found
 
@@ -263,7 +263,7 @@ class ListEditor:
             return _synthetic_model(given)
         listed, offered = {record.model.name: record.model for record in self._list.table.listed()}, self.offered()
         known = self.known()
-        stored = [name for name in self._reader.snapshot.digests if not is_outranked(name, [*listed, *offered])]
+        stored = [name for name in self._reader.snapshot.digests if not is_name_shadowed(name, [*listed, *offered])]
         name = find_model(given, [*known, *offered, *stored]) or given
         record = self._list.table.get(name)
         pulled_here = any(each.name == name for each in self._reader.snapshot.whole) and not (record and record.listed)
@@ -479,8 +479,8 @@ def _checked(typed: str, param: str) -> str:
 
 
 def _synthetic_model(given: str) -> ListEntry:
-    rehearsal = parse_hash_model(given)
-    return describe(LocalModel(rehearsal.spec, rehearsal=rehearsal), given)
+    synthetic_model = parse_hash_model(given)
+    return describe(LocalModel(synthetic_model.spec, rehearsal=synthetic_model), given)
 
 
 def _under(name: str, known: ListEntry) -> ListEntry:

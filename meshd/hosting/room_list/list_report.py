@@ -64,8 +64,8 @@ class ListReporter:
             presets=self._reader.presets,
         )
         situation = self._hosting.situation()
-        troubles = {record.model.name: self._problem(record, situation) for record in self._list.table.listed()}
-        self._list.report(report.with_reasons(troubles))
+        problems = {record.model.name: self._problem(record, situation) for record in self._list.table.listed()}
+        self._list.report(report.with_reasons(problems))
 
     def _typed(self) -> dict[str, str]:
         """Return a map from each full model name to the name that a user typed for it on this device.

@@ -70,7 +70,7 @@ class HostingNode(Protocol):
     def models(self) -> Sequence[HostedModel]: ...
 
 
-class ListedJudge:
+class ListedStatusResolver:
     """Determines the state of each model on the room's model list, by collecting the inputs for `judge_listed`."""
 
     def __init__(

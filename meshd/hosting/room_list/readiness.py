@@ -31,7 +31,7 @@ from meshd.hosting.lifecycle.search import PEER_DISCOVERY_WAIT_S
 from meshd.hosting.lifecycle.service import HostingService
 from meshd.hosting.reports.hive import known_models
 from meshd.hosting.room_list.list_editor import ListEditor
-from meshd.hosting.room_list.listed_status import HostingNode, ListedJudge, ListedStatus
+from meshd.hosting.room_list.listed_status import HostingNode, ListedStatus, ListedStatusResolver
 from meshd.hosting.wakeup import Wakeup
 from meshd.models.names import find_model
 from meshd.planning.first_answer import TRIAL_RUN
@@ -104,7 +104,7 @@ class Readiness:
     """Gets the room to serve a listed or pulled model when a request needs it, and waits for that."""
 
     def __init__(
-        self, *, model_list: ListService, hosting: HostingService, editor: ListEditor, judge: ListedJudge
+        self, *, model_list: ListService, hosting: HostingService, editor: ListEditor, judge: ListedStatusResolver
     ) -> None:
         self._list = model_list
         self._hosting = hosting
@@ -157,8 +157,8 @@ class Readiness:
             return
         await self._hosting.poll_store()  # The model may have just been pulled.
         while not self._has_heard_of(name):
-            patience_s = PEER_DISCOVERY_WAIT_S if self._hosting.reader.has_read else SEARCH_S
-            left_s = self._began + patience_s - trio.current_time()
+            timeout_s = PEER_DISCOVERY_WAIT_S if self._hosting.reader.has_read else SEARCH_S
+            left_s = self._began + timeout_s - trio.current_time()
             if left_s <= 0.0:
                 return
             await self._hosts.news.wait(left_s)
@@ -286,12 +286,12 @@ class StartWait:
 
     async def wait_for_change(self, meant: str, local: HostedModel | None, left_s: float | None) -> bool:
         model = local or self._node.models()[0]
-        patience_s = max(
+        timeout_s = max(
             self._remaining_wait_s(model, left_s or 0.0), self._outage_wait_s(model.directory(), meant, left_s)
         )
-        if patience_s <= 0.0:
+        if timeout_s <= 0.0:
             return False
-        with trio.move_on_after(patience_s):
+        with trio.move_on_after(timeout_s):
             await self._upcoming.wait()
         self._upcoming = self._news.upcoming
         return True

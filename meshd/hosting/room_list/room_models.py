@@ -13,10 +13,10 @@ from meshd.config import Config
 from meshd.gossip.room_list.messages import MAX_RECORDS, ListEntry, ListRecord, PullState
 from meshd.gossip.room_list.service import ListService
 from meshd.hosting.lifecycle.service import HostingService
-from meshd.hosting.room_list.first_answers import FirstAnswers
+from meshd.hosting.room_list.first_answers import ReadyTimeEstimator
 from meshd.hosting.room_list.left_out import LeftOut
 from meshd.hosting.room_list.list_editor import ListEditor
-from meshd.hosting.room_list.listed_status import HostingNode, ListedJudge, ListedStatus
+from meshd.hosting.room_list.listed_status import HostingNode, ListedStatus, ListedStatusResolver
 from meshd.hosting.room_list.readiness import Readiness
 from meshd.models.names import find_model
 from meshd.models.presets import Preset
@@ -44,9 +44,11 @@ class RoomModels:
         self._hosts = hosting.hosts
         self._editor = editor
         self._left_out = left_out
-        self._judge = ListedJudge(node, config=config, model_list=model_list, hosts=hosting.hosts, left_out=left_out)
+        self._judge = ListedStatusResolver(
+            node, config=config, model_list=model_list, hosts=hosting.hosts, left_out=left_out
+        )
         self._readiness = Readiness(model_list=model_list, hosting=hosting, editor=editor, judge=self._judge)
-        self._first_answers = FirstAnswers(node, model_list=model_list, hosts=hosting.hosts)
+        self._first_answers = ReadyTimeEstimator(node, model_list=model_list, hosts=hosting.hosts)
         self._typed: dict[str, str] = {}
 
     async def known(self, *, unlisted: bool) -> Sequence[ListEntry]:

@@ -17,7 +17,7 @@ from meshd.models.storage.store import LocalModel
 from meshd.planning.spare_plan import slowest_bytes_per_s
 from meshd.system.disk import read_speed
 
-REHEARSAL_BYTES_PER_S: Final = 500e6  # The synthetic test model has no files to measure, so this speed is assumed.
+TEST_MODEL_BYTES_PER_S: Final = 500e6  # The synthetic test model has no files to measure, so this speed is assumed.
 # A slow disk is measured again with exponential backoff. These are the initial and maximum delays.
 REMEASURE_BACKOFF_S: Final = (
     30.0,
@@ -49,7 +49,7 @@ async def disk_bytes_per_s(local: LocalModel) -> float:
     A disk that seems too slow is measured again periodically, because it may only have been busy.
     """
     if local.rehearsal is not None:
-        return REHEARSAL_BYTES_PER_S
+        return TEST_MODEL_BYTES_PER_S
     folder = local.folder
     if folder is None or local.embedder is not None or why_not_from_disk(local.spec):
         return 0.0

@@ -38,13 +38,13 @@ from meshd.planning.spare_plan import (
     SpareNode,
     disks_have_all,
     lacking_a_replica,
+    layers_without_spare,
     plan_spares,
     slowest_bytes_per_s,
     spare_nodes,
-    unspared,
 )
 from meshd.status.coverage import absent, format_ranges, missing
-from meshd.vocabulary import FIRST_SPARE, MAX_SPARES, MB, LayerRange, NoSpare, SpareDisk
+from meshd.vocabulary import FIRST_SPARE_GENERATION, MAX_SPARES, MB, LayerRange, NoSpare, SpareDisk
 
 # While the room needs fallback layers on disk (spares), the service checks the disk and the plan at this interval.
 POLL_S: Final = 1.0
@@ -63,8 +63,9 @@ RETRY_S: Final = (5.0, 1800.0)  # These are the initial and maximum delays of th
 # If the disk has space, the files of fallback layers are kept for this long after they were last needed.
 FILE_RETENTION_S: Final = 600.0
 # Before reloading, a node waits this long for a temporary engine that serves its layers from disk in the meantime.
-COVER_S: Final = 60.0
-# `COVER_S` is extended by the time to read the layers this many times, for checksums, benchmarking and verification.
+TEMPORARY_ENGINE_TIMEOUT_S: Final = 60.0
+# `TEMPORARY_ENGINE_TIMEOUT_S` is extended by the time to read the layers this many times, for checksums, benchmarking
+# and verification.
 _COVER_READS: Final = 8
 
 
@@ -79,7 +80,7 @@ class _Spare:
         self._taking: trio.CancelScope | None = None
 
     @property
-    def is_being_taken(self) -> bool:
+    def is_being_prepared(self) -> bool:
         return self._taking is not None
 
     def note_needed(self) -> None:
@@ -146,7 +147,7 @@ class SpareService:
         self._load = load
         self._takes_part = takes_part
         self._sizes = Sizes(local.spec, local.stride)
-        self._generations = itertools.count(FIRST_SPARE)
+        self._generations = itertools.count(FIRST_SPARE_GENERATION)
         self._spares: dict[LayerRange, _Spare] = {}
         self._disk: SpareDisk | None = None
         self._bytes_per_s: float | None = None  # This is the disk's read speed, once measured.
@@ -245,7 +246,7 @@ class SpareService:
     def _is_eviction_due(self, use: DiskUse) -> bool:
         """Return whether it is time to try deleting the files of fallback layers that are no longer needed."""
         now = trio.current_time()
-        if self._store.is_overdrawn(use):
+        if self._store.exceeds_disk_limit(use):
             return self._evicted_at < self._changed_at or now >= self._evicted_at + IDLE_POLL_S
         return use.spare_bytes > 0 and now >= max(self._changed_at, self._evicted_at) + FILE_RETENTION_S
 
@@ -276,8 +277,8 @@ class SpareService:
         stored = self._store.offered(use) if now >= self._broken_until else []
         lost = absent(stored, [*self._held(), *self._spares, *spared(self._roster.directory, self._local.spec.digest)])
         has_place = len(self._spares) < MAX_SPARES
-        hopeless = [part for part in lost if self._obstacle(part) or not has_place]
-        self._stored = absent(stored, hopeless) if self._served.engine else stored
+        unrecoverable = [part for part in lost if self._obstacle(part) or not has_place]
+        self._stored = absent(stored, unrecoverable) if self._served.engine else stored
         self._show()
 
     def _obstacle(self, layers: LayerRange) -> NoSpare | None:
@@ -316,7 +317,7 @@ class SpareService:
             return self._planned
         plan = plan_spares(self._sizes, nodes, fill_gaps=fill_gaps)
         planned = plan.get(self._roster.self_id, [])
-        self._unspared = unspared(self._sizes, nodes, plan, self._roster.self_id)
+        self._unspared = layers_without_spare(self._sizes, nodes, plan, self._roster.self_id)
         if set(planned) != set(self._planned):
             self._planned_at = trio.current_time()
         self._planned = planned
@@ -333,7 +334,7 @@ class SpareService:
             return ""
         if not self._takes_part():
             return "this node has left the model"
-        if self._store.is_overdrawn(use) and not self._is_last(spare.layers):
+        if self._store.exceeds_disk_limit(use) and not self._is_last(spare.layers):
             return "the disk is needed"
         is_unneeded = now >= spare.needed_at + (UNNEEDED_S if spare.engine else SETTLE_S)
         return "it is no longer needed" if is_unneeded else ""
@@ -354,7 +355,7 @@ class SpareService:
                 self._changed_at = now
             spare = self._spares.get(layers)
             has_its_turn = is_urgent or (not self._is_taking() and now >= self._pause.until)
-            if spare is not None and spare.engine is None and not spare.is_being_taken and has_its_turn:
+            if spare is not None and spare.engine is None and not spare.is_being_prepared and has_its_turn:
                 spare.begin(nursery, self._take)
 
     def _has_brief_outage(self) -> bool:
@@ -362,7 +363,7 @@ class SpareService:
         return any(member.awaited for member in self._roster.directory.peers)
 
     def _is_taking(self) -> bool:
-        return any(spare.is_being_taken for spare in self._spares.values())
+        return any(spare.is_being_prepared for spare in self._spares.values())
 
     def _is_last(self, layers: LayerRange) -> bool:
         """Return whether any of these layers is missing from the memory of all nodes."""
@@ -405,17 +406,19 @@ class SpareService:
 
     async def _start_cover(self, spare: _Spare) -> None:
         bytes_per_s = 0.0
-        with trio.move_on_after(COVER_S) as timing:
+        with trio.move_on_after(TEMPORARY_ENGINE_TIMEOUT_S) as timing:
             bytes_per_s = await disk_bytes_per_s(self._local)
         least_bytes_per_s = slowest_bytes_per_s(self._local.spec, spare.layers)
         if bytes_per_s >= least_bytes_per_s:
-            limit_s = COVER_S + _COVER_READS * self._local.spec.weight_bytes(spare.layers) / bytes_per_s
+            limit_s = (
+                TEMPORARY_ENGINE_TIMEOUT_S + _COVER_READS * self._local.spec.weight_bytes(spare.layers) / bytes_per_s
+            )
             with trio.move_on_after(limit_s) as waiting:
                 await self._start(spare)
             if waiting.cancelled_caught:
                 self._emit_uncovered(spare, f"they were not ready in {limit_s:.0f} s")
         elif timing.cancelled_caught:
-            self._emit_uncovered(spare, f"the disk's speed was not measured in {COVER_S:.0f} s")
+            self._emit_uncovered(spare, f"the disk's speed was not measured in {TEMPORARY_ENGINE_TIMEOUT_S:.0f} s")
         elif not bytes_per_s:
             self._emit_uncovered(spare, "they cannot run from this disk")
         else:

@@ -137,14 +137,14 @@ class SpareStore:
         space_mb = self.space_mb(use)
         if space_mb == self._most_mb or self._local.folder is None:
             return NoSpare.LIMIT, f"--spare-disk-mb allows only {space_mb} MB"
-        cure = (
+        remedy = (
             ""
             if self._most_mb
             else ", or set --spare-disk-mb to a number, which lets spares use the last fifth of the disk"
         )
         return (
             NoSpare.FULL,
-            f"the disk of {self._local.folder.parent} has only {space_mb} MB for spares: free some{cure}",
+            f"the disk of {self._local.folder.parent} has only {space_mb} MB for spares: free some{remedy}",
         )
 
     def space_mb(self, use: DiskUse) -> int:
@@ -162,7 +162,7 @@ class SpareStore:
             space_mb = space_mb >> shift << shift
         return space_mb if self._most_mb is None else min(space_mb, self._most_mb)
 
-    def is_overdrawn(self, use: DiskUse) -> bool:
+    def exceeds_disk_limit(self, use: DiskUse) -> bool:
         """Return whether the files of fallback layers exceed ``--spare-disk-mb`` or leave too little of the disk free."""
         beyond_limit = self._most_mb is not None and use.spare_bytes > self._most_mb * MB
         return use.spare_bytes > 0 and (use.left_bytes < 0 or beyond_limit)
@@ -200,4 +200,4 @@ class SpareStore:
     async def evict(self, but: Sequence[LayerRange]) -> None:
         """Delete the files of all fallback layers outside the ranges in ``but``, as far as the eviction rules allow."""
         if self._local.folder is not None:
-            await self._evictor.former_spares(self._local.folder, but=but)
+            await self._evictor.evict_unused_spares(self._local.folder, but=but)

@@ -389,7 +389,7 @@ def _checks(folder: Path) -> TensorChecks:
 def _is_intact_on_disk(folder: Path, checks: TensorChecks, tensor: TensorInfo) -> bool:
     with disk_errors(folder):
         # Disabling read-ahead keeps the daemon's memory use low.
-        return checks.is_sound(tensor, partial(read_uncached, ahead_bytes=0))
+        return checks.is_valid(tensor, partial(read_uncached, ahead_bytes=0))
 
 
 def _verify_small_files(folder: Path) -> None:

@@ -10,7 +10,7 @@ from meshd.errors import MeshdError
 from meshd.eventlog import EventLog
 from meshd.gossip.room_list.service import ListService
 from meshd.hosting.stored.store_reader import StoreReader
-from meshd.models.presets import Preset, PresetRecord, keep_presets, latest, preset_in
+from meshd.models.presets import Preset, PresetRecord, latest, preset_in, save_presets
 from meshd.vocabulary import stored_name
 
 # A failed write is retried after this delay. In the meantime, requests get presets from the peers' reports.
@@ -57,7 +57,7 @@ class RoomPresets:
 
     async def _write(self, records: tuple[PresetRecord, ...]) -> None:
         try:
-            await trio.to_thread.run_sync(keep_presets, self._reader.store, records)
+            await trio.to_thread.run_sync(save_presets, self._reader.store, records)
             await self._reader.refresh()
         except MeshdError as error:
             self._retry_at = trio.current_time() + WRITE_RETRY_S

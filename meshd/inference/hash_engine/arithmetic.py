@@ -18,7 +18,7 @@ from hashlib import blake2b
 from typing import Final
 
 from meshd.errors import BadTensor
-from meshd.inference.engine import MAX_TOP, Choice, Sampling
+from meshd.inference.engine import MAX_TOP_LOGPROBS, Choice, Sampling
 from meshd.inference.hash_engine.ranks import FIRST_ID, RANKS, logprob, ranked, sample_rank
 from meshd.inference.schedule import ID_BYTES
 from meshd.vocabulary import LayerRange
@@ -101,7 +101,7 @@ class HashArithmetic:
         logit = 8.0 + digest[4] / 16.0
         if sampling.logprobs is None:
             return Choice(position, token, greedy, logit)
-        wanted = min(sampling.logprobs, MAX_TOP)
+        wanted = min(sampling.logprobs, MAX_TOP_LOGPROBS)
         top = tuple((ranked(greedy, rank), logprob(rank)) for rank in range(wanted))
         return Choice(position, token, greedy, logit, logprob((token - greedy) % RANKS), top)
 

@@ -30,13 +30,13 @@ def logprob(rank: int) -> float:
 
 def sample_rank(sampling: Sampling, noise: bytes) -> int:
     """Sample a rank using 8 uniformly random bytes of ``noise``. The temperature must not be 0."""
-    sums = _cumulated(sampling.temperature, sampling.top_k, sampling.top_p, sampling.min_p)
+    sums = _cumulative_weights(sampling.temperature, sampling.top_k, sampling.top_p, sampling.min_p)
     uniform = (int.from_bytes(noise) >> 11) * 2.0**-53
     return min(bisect_right(sums, uniform * sums[-1]), len(sums) - 1)
 
 
 @lru_cache(maxsize=64)
-def _cumulated(temperature: float, top_k: int, top_p: float, min_p: float) -> tuple[float, ...]:
+def _cumulative_weights(temperature: float, top_k: int, top_p: float, min_p: float) -> tuple[float, ...]:
     """Return the cumulative weights of the ranks that pass the sampling filters. Rank 0 always passes."""
     weights = [math.exp(-_LOGIT_STEP * rank / temperature) for rank in range(min(top_k or RANKS, RANKS))]
     reached = [0.0, *accumulate(weights)]

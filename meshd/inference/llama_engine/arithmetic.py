@@ -16,7 +16,7 @@ from typing import Final
 
 import numpy as np
 
-from meshd.inference.engine import UNREPEATABLE
+from meshd.inference.engine import NONDETERMINISTIC_ARITH_PREFIX
 from meshd.inference.llama_engine.devices import ArenaOptions
 from meshd.inference.llama_engine.ggml import F16, F32, CpuBackend, function
 from meshd.inference.llama_engine.library import describe
@@ -47,7 +47,7 @@ def library_name(*facts: object) -> str:
 
 def gpu_name(gpu_model: str) -> str:
     """Return the arithmetic fingerprint of a GPU, with a prefix that marks its results as not reproducible."""
-    return UNREPEATABLE + name_of(describe(), gpu_model)[len(UNREPEATABLE) :]
+    return NONDETERMINISTIC_ARITH_PREFIX + name_of(describe(), gpu_model)[len(NONDETERMINISTIC_ARITH_PREFIX) :]
 
 
 @functools.cache

@@ -33,7 +33,7 @@ from meshd.inference.llama_engine.kv.state_format import SAMPLE_POSITION, Sequen
 from meshd.inference.llama_engine.kv.value_types import KvType
 from meshd.inference.llama_engine.library import Model, flash_attention, process_batch
 from meshd.inference.llama_engine.library_log import last_error
-from meshd.inference.llama_engine.weights.slices import assistant_slice, stand_in_slice
+from meshd.inference.llama_engine.weights.slices import assistant_slice, placeholder_slice
 from meshd.inference.llama_engine.weights.token_table import TokenTable
 from meshd.inference.worker.copying_stage import StateRows
 from meshd.models.formats.spec import open_folder
@@ -78,7 +78,7 @@ class AssistantHead(DraftHead):
         if len(layers) < len(self._last_two):
             raise ModelRefused("it reads the last two layers, and this node holds only one")
         self._slice = assistant_slice(folder)
-        self._stand_ins = stand_in_slice(folder, self._last_two)
+        self._stand_ins = placeholder_slice(folder, self._last_two)
         # The embeddings are left unscaled, because the assistant scales them itself.
         self._table = TokenTable(open_folder(folder), facts, Architecture())
         cell_bytes = self._kv_type.bytes_of(
@@ -90,7 +90,7 @@ class AssistantHead(DraftHead):
         split = GpuSplit.whole(self.gpu)
         only_cache = replace(split, overrides=((".", PROCESSOR),)) if self.gpu else split
         with contextlib.ExitStack() as held:
-            cache = _BorrowedKv(Model(self._stand_ins, split=only_cache), self._kv_type)
+            cache = _CopiedKv(Model(self._stand_ins, split=only_cache), self._kv_type)
             held.callback(cache.close)
             context = _AssistantContext(Model(self._slice, split=split, draft_head=True), cache, self._table)
             held.pop_all()
@@ -108,14 +108,14 @@ class AssistantHead(DraftHead):
         answer.borrowed = position
         return position, answer.waiting[-1:]
 
-    def _borrow(self, cache: _BorrowedKv, sequence: int, state: Any, start: int, end: int) -> None:
+    def _borrow(self, cache: _CopiedKv, sequence: int, state: Any, start: int, end: int) -> None:
         while start < end:
             rows = self._read(state, self._last_two, start, min(end, start + _READ_CHUNK_TOKENS))
             cache.append(sequence, rows)
             start += rows.n
 
 
-class _BorrowedKv:
+class _CopiedKv:
     """A llama.cpp context that only stores a copy of two layers' KV cache.
 
     It takes ownership of ``model``. Raises MemoryError or EngineFailed.
@@ -192,7 +192,7 @@ class _BorrowedKv:
 class _AssistantContext(HeadContext):
     """The assistant's llama.cpp context. It reads and owns ``cache``, and embeds tokens with the main model's ``table``."""
 
-    def __init__(self, model: Model, cache: _BorrowedKv, table: TokenTable) -> None:
+    def __init__(self, model: Model, cache: _CopiedKv, table: TokenTable) -> None:
         self.cache = cache
         self._model = model
         self._table = table

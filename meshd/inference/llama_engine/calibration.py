@@ -58,25 +58,25 @@ def calibrate(
     ``passed`` caches the batch size under the model's ``digest``. For a stage that runs from disk, ``missed_share`` is
     the fraction of the weights that will not be cached in memory.
     """
-    rows = _trial_rows(stage)
+    rows = _random_input(stage)
     speed = _measure_speed(stage, rows)
     if stage.gpu_model:
         # Measure again, because the first measurement included compiling the GPU kernels.
         row_ms, block_ms = _measure_speed(stage, rows)
-        speed = row_ms, _in_bulk(stage, rows, block_ms)
+        speed = row_ms, _measure_long_prefill_ms(stage, rows, block_ms)
         inexact = f"on a GPU ({stage.gpu_model}) rounding depends on the batch: a failover may change tokens"
         return Calibration(*speed, [inexact, *_fallbacks(stage)])
     if stage.disk:
-        speed = min(_row_from_disk(stage, rows, missed_share) for _ in range(_DISK_TIMINGS)), speed[1]
+        speed = min(_measure_disk_decode_ms(stage, rows, missed_share) for _ in range(_DISK_TIMINGS)), speed[1]
     _choose_batch(stage, rows, passed, digest)
-    warnings = _fallbacks(stage) + unused_features(describe(), device.processor_features())
+    warnings = _fallbacks(stage) + unused_features(describe(), device.cpu_features())
     over_bytes = stage.plan.state_bytes - stage.memory.kv_bytes * 3 // 4
     if over_bytes >= MB:
         warnings.append(f"the states of recurrent layers take {over_bytes // MB} MB beyond this node's --capacity-mb")
     return Calibration(*speed, warnings)
 
 
-def _trial_rows(stage: LlamaStage) -> Array:
+def _random_input(stage: LlamaStage) -> Array:
     """Return reproducible random input: hidden states, or token ids for a model that cannot be sharded."""
     rng = np.random.default_rng(1)
     count = PASS_ROWS + _TIMED_ROWS
@@ -119,7 +119,7 @@ def _measure_speed(stage: LlamaStage, rows: Array) -> tuple[float, float]:
     return row_ms, min(blocks_ms)
 
 
-def _row_from_disk(stage: LlamaStage, rows: Array, missed_share: float) -> float:
+def _measure_disk_decode_ms(stage: LlamaStage, rows: Array, missed_share: float) -> float:
     """Measure the milliseconds per layer to decode one token while the weights are streamed from disk.
 
     The result is the mean over passes through all layers, because read-ahead would hide much of the I/O of a shorter
@@ -137,7 +137,7 @@ def _row_from_disk(stage: LlamaStage, rows: Array, missed_share: float) -> float
     return (missed_share * took_s + (1 - missed_share) * computed_s) * 1e3 / state.have / len(stage.layers)
 
 
-def _in_bulk(stage: LlamaStage, rows: Array, block_ms: float) -> float:
+def _measure_long_prefill_ms(stage: LlamaStage, rows: Array, block_ms: float) -> float:
     """Return the milliseconds per layer for one prefill block of a long prompt.
 
     Long prompts are cheaper per block, because the blocks of a pass share the cost of uploading weights to the GPU.

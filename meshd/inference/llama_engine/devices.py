@@ -85,29 +85,29 @@ def load_backends() -> None:
     # On an abort, ggml would start a debugger whose output hides the error message.
     os.environ.setdefault("GGML_NO_BACKTRACE", "1")
     if not backend_call("dev_by_type", ctypes.c_void_p, _CPU):
-        backend_call("load", ctypes.c_void_p, os.fsencode(_best_kernels()))
+        backend_call("load", ctypes.c_void_p, os.fsencode(_best_cpu_backend()))
     if not backend_call("dev_by_type", ctypes.c_void_p, _CPU):
         raise EngineFailed(f"llama.cpp in {_libraries()} cannot load its kernels: run `meshd install`")
     shared_library("llama").llama_backend_init()
 
 
-def _best_kernels() -> Path:
+def _best_cpu_backend() -> Path:
     """Return the path of the CPU backend with the highest ``ggml_backend_score`` on this machine.
 
     llama.cpp's own search is not used, because it would also load every GPU backend.
     """
     scores: dict[Path, int] = {}
-    trouble = ""
+    problem = ""
     for path in sorted(_libraries().glob("*ggml-cpu*")):
         try:
             backend = ctypes.CDLL(str(path))
         except OSError as error:
-            trouble = f" ({error})"
+            problem = f" ({error})"
         else:
             scores[path] = backend.ggml_backend_score() if hasattr(backend, "ggml_backend_score") else 1
     if not any(scores.values()):
-        cure = blocked_by_windows(trouble) or "run `meshd install`"
-        raise EngineFailed(f"llama.cpp has no kernels for this CPU{trouble}: {cure}")
+        remedy = blocked_by_windows(problem) or "run `meshd install`"
+        raise EngineFailed(f"llama.cpp has no kernels for this CPU{problem}: {remedy}")
     return max(scores, key=scores.__getitem__)
 
 
@@ -211,9 +211,9 @@ def gpu_named(name: str) -> tuple[Gpu, ctypes.c_void_p]:
 def unused_features(system_info: str, features: Collection[str]) -> list[str]:
     """Return a warning about the most valuable CPU feature that the llama.cpp build does not use, if any."""
     used = re.findall(r"(\w+) = 1", system_info)
-    cure = "compile it on this device (docs/install.md, Compiling llama.cpp)"
+    remedy = "compile it on this device (docs/install.md, Compiling llama.cpp)"
     return [
-        f"llama.cpp was built without {name}, which this CPU has: {cost}; {cure}"
+        f"llama.cpp was built without {name}, which this CPU has: {cost}; {remedy}"
         for flags, name, cost in _FEATURES
         if flags.issubset(features) and name not in used
     ][:1]

@@ -66,7 +66,7 @@ class HeadSession:
 
     The head's KV cache holds the positions ``[first, cached)``, and ``waiting`` queues the inputs for the positions
     after them. ``guesses`` holds the current draft tokens. As long as those are accepted, drafting continues from their
-    KV entries and the queue is not processed. ``last_guess`` is the input for the next draft step.
+    KV entries and the queue is not processed. ``last_draft`` is the input for the next draft step.
     """
 
     sequence: int
@@ -74,7 +74,7 @@ class HeadSession:
     cached: int = 0
     waiting: list[HeadRow] = field(default_factory=list)
     guesses: DraftChain = field(default_factory=DraftChain)
-    last_guess: list[HeadRow] = field(default_factory=list)
+    last_draft: list[HeadRow] = field(default_factory=list)
     history: tuple[int, ...] = ()  # Sampling penalties use these token ids, which precede the draft tokens.
     borrowed: int = 0  # Gemma 4's draft head has copied the main model's KV cache up to this position.
 
@@ -157,7 +157,7 @@ class DraftHead:
     ) -> tuple[int, ...]:
         if self._context is None or run.targets:
             return ()
-        right = next((i for i, guess in enumerate(run.window) if guess != choices[i].token), len(run.window))
+        right = next((i for i, draft in enumerate(run.window) if draft != choices[i].token), len(run.window))
         answer, drawn = self._answer(run.session), choices[: right + 1]
         if answer.guesses.tokens and answer.end == drawn[0].position:
             self._tried, self._right = self._tried + 1, self._right + (answer.guesses.tokens[0] == drawn[0].token)
@@ -205,19 +205,19 @@ class DraftHead:
 
     def _extend(self, context: HeadContext, answer: HeadSession, run: Run, state: Any) -> None:
         began = time.perf_counter()
-        guesses = answer.guesses.tokens
-        count = run.drafts - len(guesses)
-        if guesses:
-            position, rows = answer.end + len(guesses) - 1, answer.last_guess
+        draft_tokens = answer.guesses.tokens
+        count = run.drafts - len(draft_tokens)
+        if draft_tokens:
+            position, rows = answer.end + len(draft_tokens) - 1, answer.last_draft
         else:
             position, rows = self._catch_up(context, answer, state)
         sampling = structs.replace(run.sampling or Sampling(), logprobs=None)
         for _ in range(count):
             logits, hidden = context.run(answer.sequence, position, rows, self.threads)
             position += len(rows)
-            (guess,) = draw(without(logits, self._suppressed), position, sampling, (*answer.history, *guesses))
-            guesses.append(guess.token)
-            rows = answer.last_guess = [(guess.token, hidden)]
+            (draft,) = draw(without(logits, self._suppressed), position, sampling, (*answer.history, *draft_tokens))
+            draft_tokens.append(draft.token)
+            rows = answer.last_draft = [(draft.token, hidden)]
         self.draft_token_ms = min(
             (time.perf_counter() - began) * 1e3 / count, _MAX_DRAFT_TIME_GROWTH * self.draft_token_ms
         )

@@ -115,7 +115,7 @@ class LlamaEmbedder:
         reader.finish(threads)
         self._warnings = (*self._model.warnings, *reader.warnings)
         self._width = int(lib.llama_model_n_embd_out(self._model.handle))
-        self._pairs = _TypedTable(parts["token_embd.weight"], _values(types)) if spec.typed and types else None
+        self._pairs = _TokenTypeEmbeddings(parts["token_embd.weight"], _values(types)) if spec.typed and types else None
         self._bias = None
         if (table := self._outside.get(_RELATIVE_BIAS)) is not None:
             self._bias = RelativeBias(table, self._model.width // table.shape[1], self._stored.num_layers)
@@ -307,7 +307,7 @@ class _Context:
         lib.llama_free(self._handle)
 
 
-class _TypedTable:
+class _TokenTypeEmbeddings:
     """Looks up the input embeddings of a text pair, including their token type embeddings.
 
     llama.cpp adds the type 0 embedding to every token, so this class adds type 1 minus type 0 to the second text.

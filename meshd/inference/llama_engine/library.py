@@ -37,7 +37,7 @@ from meshd.inference.llama_engine.ggml import (
     tensors_are_known,
 )
 from meshd.inference.llama_engine.gpu.split import GpuSplit
-from meshd.inference.llama_engine.graph.node_limit import allow_rotations
+from meshd.inference.llama_engine.graph.node_limit import raise_graph_node_limit
 from meshd.inference.llama_engine.graph.passes import Evaluator, GraphPart, Pass
 from meshd.inference.llama_engine.graph.runner import GraphRunner, Rules
 from meshd.inference.llama_engine.graph.tap import GraphTap
@@ -169,7 +169,9 @@ class Model:
                 held.callback(weights.close)
                 self.handle = _load_in_place(weights, options, held, 1 if self.gpu_model else threads)
                 self.warnings += weights.warnings
-                self._allow_rotations = functools.cache(partial(allow_rotations, self.handle, piece, weights.tensors))
+                self._allow_rotations = functools.cache(
+                    partial(raise_graph_node_limit, self.handle, piece, weights.tensors)
+                )
             else:
                 self.handle = _load_a_copy(piece, options, held)
             if piece.attention_widths is not None:
@@ -212,7 +214,7 @@ class Model:
         self._allow_rotations()
 
     @property
-    def why_no_decoder(self) -> str:
+    def unsupported_reason(self) -> str:
         """The reason why the model cannot be served, or "" for an autoregressive decoder-only model."""
         if lib.llama_model_is_diffusion(self.handle):
             return "it is a diffusion model, which does not generate token by token"

@@ -24,12 +24,12 @@ from meshd.errors import CallerError, EngineFailed, ModelRefused
 from meshd.inference.llama_engine.bindings import import_bound, lib
 from meshd.inference.llama_engine.library import load_model, start
 from meshd.inference.llama_engine.library_log import LOG_CALLBACK, last_error
-from meshd.inference.pictures import MAX_PICTURE_BYTES, MAX_TILE_ROWS, PictureLayout, PictureSpan, rotary_positions
+from meshd.inference.pictures import MAX_IMAGE_BYTES, MAX_TILE_ROWS, PictureLayout, PictureSpan, rotary_positions
 from meshd.inference.text.messages import Pixels, Projected
 from meshd.inference.text.worker.encoder import Encoder
 from meshd.models.formats.manifest import read_facts, read_manifest
 from meshd.models.formats.sidecars import PROJECTOR
-from meshd.models.gguf.picture_input import has_grid, picture_scale, why_no_pictures
+from meshd.models.gguf.picture_input import image_embedding_scale, uses_mrope, why_no_images
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.writer import Part, write_gguf
 
@@ -48,10 +48,10 @@ class Projector:
         self._mtmd = mtmd = import_mtmd()
         metadata, about = read_facts(folder).values, open_gguf(folder / PROJECTOR.file).metadata
         kind = about.get("clip.vision.projector_type") or about.get("clip.projector_type")
-        if fault := why_no_pictures(metadata, kind):
+        if fault := why_no_images(metadata, kind):
             raise ModelRefused(fault)
         self._width = read_manifest(folder).spec.hidden_size
-        self._scale, self._grid = np.float32(picture_scale(metadata)), has_grid(metadata)
+        self._scale, self._grid = np.float32(image_embedding_scale(metadata)), uses_mrope(metadata)
         self._tokenizer = Encoder(folder)
         marks = {text.encode(): token for text, token in self._tokenizer.marks().items() if len(text) > 1}
         # mtmd looks up a double newline as if it were a special token.
@@ -97,7 +97,7 @@ class Projector:
                 tiles.append(self._span(chunk, len(ids)))
                 ids += [0] * tiles[-1].rows
         layout = PictureLayout(tuple(ids), tuple(tiles))
-        if 4 * self._width * layout.rows > MAX_PICTURE_BYTES:
+        if 4 * self._width * layout.rows > MAX_IMAGE_BYTES:
             raise CallerError(f"the image takes {layout.rows} rows of this model, which is too many: make it smaller")
         return layout
 

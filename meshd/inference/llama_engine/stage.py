@@ -59,7 +59,7 @@ from meshd.models.formats.manifest import read_facts, read_manifest
 from meshd.models.formats.spec import open_folder
 from meshd.models.gguf.architectures import Metadata, architecture_of, row_width
 from meshd.models.gguf.assistant import takes_assistant
-from meshd.models.sizes.kv_budget import beside_states
+from meshd.models.sizes.kv_budget import kv_bytes_after_states
 from meshd.models.sizes.offload import GpuLimit
 from meshd.planning.node_memory import RESERVED_ROWS, WORKING_ROWS
 from meshd.vocabulary import MB, LayerRange
@@ -293,9 +293,9 @@ class LlamaStage:
 
     def _fit_weights(self) -> None:
         if self.disk is not None:
-            self.disk.cache.resize(self._weights_space_bytes and self._left_beside(self._widest_rows))
+            self.disk.cache.resize(self._weights_space_bytes and self._weight_cache_bytes_for(self._widest_rows))
 
-    def _left_beside(self, rows: int) -> int:
+    def _weight_cache_bytes_for(self, rows: int) -> int:
         """Return the bytes left for caching weights from disk, after the KV pools and a pass of ``rows`` rows."""
         return self._weights_space_bytes - self.pool_bytes - rows * WORKING_ROWS * self.log_bytes
 
@@ -305,7 +305,7 @@ class LlamaStage:
         return msgpack.encode(structs.replace(self.disk.notes, answer_rows=self.answer_rows)) if self.disk else b""
 
     def rest(self) -> bool:
-        self.memory.keep_limit()
+        self.memory.enforce_limit()
         if self.plan.skips_layers:
             return False
         if self.gpus:
@@ -365,7 +365,7 @@ class LlamaStage:
                     found[id(item.state)].append(part)
         except BaseException:
             for item in items:  # Roll back, because some layers may already have cached the rows.
-                item.state.cut_back(item.start)
+                item.state.roll_back(item.start)
             raise
         for item in items:
             item.state.have = item.start + item.n
@@ -384,8 +384,8 @@ class LlamaStage:
 
     def _passes(self, items: Sequence[Item], *, bulk: bool = False) -> Iterator[list[Item]]:
         """Split ``items`` into forward passes. Each prefill block gets its own pass, and decode tokens are batched evenly."""
-        if self._reads_together(items):
-            yield from _in_equal_passes([item for item in items if item.n], self._widest_pass())
+        if self._can_batch_all(items):
+            yield from _in_equal_passes([item for item in items if item.n], self._max_prefill_rows())
             return
         answers = []
         for whole in items:
@@ -410,19 +410,19 @@ class LlamaStage:
             answers = [answer for answer in answers if answer.n == 1 and self.plan.shares_passes]
         yield from _in_equal_passes(answers, self.answer_rows)
 
-    def _reads_together(self, items: Sequence[Item]) -> bool:
+    def _can_batch_all(self, items: Sequence[Item]) -> bool:
         """Whether all ``items`` can be batched together in large passes, without separating prefill from decode."""
         needs_no_checkpoints = self.splits_blocks and self.plan.window is None
         has_few_logits = sum(item.emit for item in items) <= PASS_ROWS
-        has_pictures = any(item.spans for item in items)
-        return bool(self.bulk_rows) and needs_no_checkpoints and has_few_logits and not has_pictures
+        has_images = any(item.spans for item in items)
+        return bool(self.bulk_rows) and needs_no_checkpoints and has_few_logits and not has_images
 
-    def _widest_pass(self) -> int:
+    def _max_prefill_rows(self) -> int:
         """Return the largest prefill batch size in tokens.
 
         This is `bulk_rows`, or a single block if the stage streams from disk and lacks the memory for a larger batch.
         """
-        is_cramped = self.disk is not None and self._left_beside(self.bulk_rows) < 0
+        is_cramped = self.disk is not None and self._weight_cache_bytes_for(self.bulk_rows) < 0
         return PASS_ROWS if is_cramped else self.bulk_rows
 
     def _bulk_passes(self, item: Item) -> Generator[list[Item], None, Item]:
@@ -439,7 +439,7 @@ class LlamaStage:
         return item
 
     def _bulk_end(self, item: Item) -> int:
-        end = item.start + min(self._widest_pass(), item.n)
+        end = item.start + min(self._max_prefill_rows(), item.n)
         # On a GPU, a model without recurrent layers may end a batch at any position.
         if self.gpus and not self.plan.recurrent:
             return end if item.n > PASS_ROWS else item.start
@@ -574,7 +574,7 @@ class LlamaStage:
 
     @property
     def fixed_bytes(self) -> int:
-        return self.memory.kv_bytes - beside_states(self.memory.kv_bytes, self.plan.state_bytes)
+        return self.memory.kv_bytes - kv_bytes_after_states(self.memory.kv_bytes, self.plan.state_bytes)
 
     @property
     def checkpoint_bytes(self) -> int:
@@ -582,7 +582,7 @@ class LlamaStage:
 
     @property
     def checkpoint_places(self) -> int | None:
-        return self.memory.sequences.spare_places if self.plan.recurrent else None
+        return self.memory.sequences.checkpoint_capacity if self.plan.recurrent else None
 
     def drop_checkpoints(self, *, marks: bool) -> None:
         self.memory.drop_checkpoints(marks=marks)

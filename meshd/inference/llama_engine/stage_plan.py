@@ -30,7 +30,7 @@ from meshd.models.sizes.kv_budget import (
     RESERVED_SEQUENCES,
     SlidingWindow,
     TokenCost,
-    beside_states,
+    kv_bytes_after_states,
     recurrent_sessions,
 )
 from meshd.models.sizes.offload import states_budget
@@ -104,7 +104,7 @@ class StagePlan:
 
     def cells_in(self, kv_bytes: int, cost: TokenCost) -> int:
         """Return the number of cells in the largest KV pool that fits ``kv_bytes``."""
-        return max(_MIN_CELLS, cost.cells_in(beside_states(kv_bytes, self.state_bytes)))
+        return max(_MIN_CELLS, cost.cells_in(kv_bytes_after_states(kv_bytes, self.state_bytes)))
 
 
 def plan_stage(

@@ -14,7 +14,7 @@ from meshd.inference.llama_engine.kv.interface import SegmentKv
 from meshd.inference.llama_engine.kv.memory import KvMemory, WindowMemory
 from meshd.inference.llama_engine.kv.plain import PlainKv
 from meshd.inference.llama_engine.kv.recurrent import RecurrentKv
-from meshd.inference.llama_engine.kv.states import DeferringState, LlamaState, RedoingState, SlidingWindowState
+from meshd.inference.llama_engine.kv.states import DeferringState, LlamaState, RecomputingState, SlidingWindowState
 from meshd.inference.llama_engine.kv.swapped import SwappedKv
 from meshd.inference.llama_engine.kv.windowed import WindowedKv, WindowsRefused, with_shortest_window
 from meshd.inference.llama_engine.library import Model
@@ -87,4 +87,4 @@ def sessions_for(
     memory = KvMemory(plan, segments, plan.cost, kv_bytes)
     if isinstance(kv, DeferringKv) and kv.defers:
         return memory, partial(DeferringState, memory, kv)
-    return memory, partial(RedoingState if isinstance(kv, RecurrentKv) else LlamaState, memory)
+    return memory, partial(RecomputingState if isinstance(kv, RecurrentKv) else LlamaState, memory)

@@ -50,7 +50,7 @@ def dropped_rules(compiled: bytes) -> tuple[str, ...]:
     return tuple(f"schema.{keyword}" for keyword in keywords)
 
 
-def answer_grammar(
+def response_grammar(
     form: ToolFormat,
     calls: Mapping[str, Subgrammar],
     content: Subgrammar | None,

@@ -127,7 +127,7 @@ class MessageParser:
         self._pieces: list[CallDelta] = []
         # Tool-call fragments in `_pieces` from this index on are held back, because they may turn out to be part of the
         # reasoning.
-        self._drafts_from: int | None = None
+        self._tentative_from: int | None = None
         self._reasoning_end = ""  # This is the closing tag of the initial reasoning block, while that block is open.
         self._steps = self._channels() if form == HARMONY else self._answer(opened=opened)
 
@@ -143,10 +143,10 @@ class MessageParser:
         out = MessageDelta("".join(self._content), "".join(self._reasoning))
         self._content.clear()
         self._reasoning.clear()
-        if certain := self._pieces[: self._drafts_from]:
+        if certain := self._pieces[: self._tentative_from]:
             out.calls = [call for call in _merged(certain) if self._parallel or call.index == 0]
             del self._pieces[: len(certain)]
-            self._drafts_from = None if self._drafts_from is None else 0
+            self._tentative_from = None if self._tentative_from is None else 0
         return out
 
     def _say(self, text: str) -> None:
@@ -236,26 +236,26 @@ class MessageParser:
         Models sometimes forget to close the block before calling a tool, but they also rehearse calls inside it. Calls
         count as reasoning if the block closes after more reasoning, or if it closes and other calls follow at once.
         """
-        scan, thought, before = self._in, _Trimmed(self._reasoning.append, strip=True), self.calls
+        scan, reasoning, before = self._in, _Trimmed(self._reasoning.append, strip=True), self.calls
         ends = (self._think[1], *(() if self._structured else self._form.noise))
         marks = (*ends, *(() if self._structured else self._openers))
         written: list[str] = []  # This collects all text from the first call on.
         between: list[str] = []  # This collects the text between and after the calls.
-        self._drafts_from, after = len(self._pieces), ""
-        mark = yield from scan.until(thought, *marks)
+        self._tentative_from, after = len(self._pieces), ""
+        mark = yield from scan.until(reasoning, *marks)
         while mark in self._openers and mark not in ends:
-            yield from self._block(self._openers[mark], mark, between.append if self.calls > before else thought)
+            yield from self._block(self._openers[mark], mark, between.append if self.calls > before else reasoning)
             if self.calls == before:
-                mark = yield from scan.until(thought, *marks)
+                mark = yield from scan.until(reasoning, *marks)
                 continue
             after, mark = yield from scan.before(*marks)
             written += scan.taken
             between.append(after)
         yield from scan.accept(mark)
         if written and mark and (after.strip() or (yield from scan.sees(*self._openers))):
-            self.calls, self._pieces, between = before, self._pieces[: self._drafts_from], written
-        self._drafts_from = None
-        thought("".join(between))
+            self.calls, self._pieces, between = before, self._pieces[: self._tentative_from], written
+        self._tentative_from = None
+        reasoning("".join(between))
         yield from self._skip_space()
 
     # --- calls --------------------------------------------------------------------------------------------------------
@@ -294,7 +294,7 @@ class MessageParser:
             yield from scan.accept(fenced and "```")
             if not (yield from scan.accept(form.closer)) and scan.ended:
                 yield from self._cut_tag(form.closer)
-        elif self.calls and self._ends_with_calls and self._drafts_from is None:
+        elif self.calls and self._ends_with_calls and self._tentative_from is None:
             self.over = True
         elif not (self._structured and marked):
             # Emit the unparsed text. This is skipped under a grammar, where such text can only be a truncated call.

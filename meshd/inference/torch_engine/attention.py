@@ -246,7 +246,7 @@ class AttentionParams:
     window: int | None = None
 
     @property
-    def written_out(self) -> bool:
+    def needs_explicit_attention(self) -> bool:
         """Whether attention must be computed explicitly, because the fused kernel lacks a needed feature."""
         return self.softcap is not None or self.sinks is not None
 
@@ -306,7 +306,7 @@ def serve(layout: StepLayout, layer: int, rows: torch.Tensor, out: torch.Tensor,
 
 def _group(call: GroupCall, layer: int, part: torch.Tensor, recipe: AttentionParams) -> torch.Tensor:
     held = [state.layer(layer)[:, :, call.keys] for state in call.states]
-    if recipe.written_out:
+    if recipe.needs_explicit_attention:
         each = [
             _explicit(part[i : i + 1], keys, values, call.mask[i, 0], recipe) for i, (keys, values) in enumerate(held)
         ]
@@ -347,7 +347,7 @@ def attend_block(call: BlockCall, layer: int, part: torch.Tensor, recipe: Attent
         whole = part.new_zeros(BLOCK, *part.shape[1:])
         whole[call.inside : call.inside + n] = part
         part = whole
-    if recipe.written_out:
+    if recipe.needs_explicit_attention:
         result = _explicit(part, keys, values, call.mask[:BLOCK], recipe)
     else:
         heads = part.transpose(0, 1)
@@ -367,7 +367,7 @@ def attend_block(call: BlockCall, layer: int, part: torch.Tensor, recipe: Attent
 def _rows(call: RowCall, layer: int, part: torch.Tensor, recipe: AttentionParams) -> torch.Tensor:
     n = len(part)
     keys, values = call.state.layer(layer)[:, :, call.keys]
-    if recipe.written_out:
+    if recipe.needs_explicit_attention:
         # Rows run one at a time, because a matmul's rounding may depend on its row count.
         each = [_explicit(part[i : i + 1], keys, values, call.mask[i, 0], recipe) for i in range(n)]
         return each[0] if n == 1 else torch.cat(each)

@@ -62,7 +62,7 @@ def at_least_two(rows: int) -> int:
     return max(MIN_ROWS, rows)
 
 
-def in_few_sizes(rows: int) -> int:
+def bucketed_batch_size(rows: int) -> int:
     """Return the padded row count, rounded up to one of a few bucket sizes.
 
     oneDNN generates code for each row count, at a measured 7 ms and 0.6 MB per weight shape, and the count changes
@@ -89,7 +89,7 @@ def steady(model: nn.Module) -> list[str]:
     for owner, name, child in list(linears.linears(model)):
         shape = (type(child).__name__, int(child.out_features), int(child.in_features), child.bias is not None)
         if shape not in blocks:
-            blocks[shape] = steady_rows(child)
+            blocks[shape] = max_invariant_rows(child)
         limited = linears.BlockedLinear(child) if type(child) is nn.Linear else child
         limited.rows = blocks[shape]
         setattr(owner, name, limited)
@@ -104,7 +104,7 @@ def _routed(run: Callable[..., Any], hidden: torch.Tensor, *args: Any, **kwargs:
     return linears.in_blocks(run, hidden.reshape(-1, hidden.shape[-1]), PLAIN_ROWS)
 
 
-def steady_alone(model: nn.Module) -> bool:
+def is_single_row_invariant(model: nn.Module) -> bool:
     """Whether every linear layer gives bit-identical results at batch sizes 1 and 2."""
     kinds = {(type(child), child.out_features, child.in_features): child for _, _, child in linears.linears(model)}
     for child in kinds.values():
@@ -114,7 +114,7 @@ def steady_alone(model: nn.Module) -> bool:
     return True
 
 
-def steady_rows(linear: nn.Module) -> int:
+def max_invariant_rows(linear: nn.Module) -> int:
     """Return the largest batch size at which this kind of linear layer gives the same bits as at batch size 2."""
     run, x = _cancelling(linear)
     head = _in_pairs(run, x)
@@ -159,7 +159,7 @@ def _cancelling(linear: nn.Module) -> tuple[nn.Module, torch.Tensor]:
     return run, x
 
 
-def attention_steady(
+def is_attention_invariant(
     heads: int, groups: int, width: int, dtype: torch.dtype = torch.bfloat16, device: torch.device = HOST
 ) -> bool:
     """Whether attention is batch-invariant, as tested with values that cancel so that only rounding error remains."""
@@ -205,7 +205,7 @@ def trial(stage: Steps, skeleton: Skeleton, device: torch.device = HOST) -> str 
         getattr(config, "num_key_value_heads", None) or config.num_attention_heads,
     )
     width = getattr(config, "head_dim", None) or config.hidden_size // heads
-    if not attention_steady(heads, groups, width, skeleton.torch_dtype, device):
+    if not is_attention_invariant(heads, groups, width, skeleton.torch_dtype, device):
         return "attention results depend on the batch"
     layers = sample_range(skeleton)
     total = skeleton.at_most(_TEST_PREFILL_ROWS + _TEST_DECODE_ROWS)
@@ -336,7 +336,7 @@ _TRIAL_WINDOW: Final = 12
 _TRIAL_SCALE: Final = 1 / 8
 
 
-def may_pack(config: Any) -> str | None:
+def why_cannot_batch(config: Any) -> str | None:
     """Return the reason why this architecture cannot batch sessions, or None if it can."""
     if config.model_type not in PACKABLE:
         return f"{config.model_type} runs one session at a time: batching is not verified for it"
@@ -430,7 +430,7 @@ def _chunked_sample(passes: Passes) -> tuple[LayerRange, torch.Tensor, list[int]
     skeleton = passes.skeleton
     rows = sample_rows(skeleton, skeleton.at_most(_TRIAL_ROWS))
     total = len(rows)
-    passes.count_as(prompt_of(total))
+    passes.set_prompt_length(prompt_of(total))
     ends = sorted({max(1, total * 3 // 5), max(1, total - 1), total})
     return sample_range(skeleton), rows if skeleton.first else rows * _TRIAL_SCALE, ends
 
@@ -454,7 +454,7 @@ def sample_output(passes: Passes) -> tuple[torch.Tensor, torch.Tensor] | None:
     """
     skeleton = passes.skeleton
     rows = sample_rows(skeleton, skeleton.at_most(_SAMPLE_ROWS))
-    passes.count_as(len(rows))
+    passes.set_prompt_length(len(rows))
     try:
         entered = passes.embed(rows) if skeleton.first else rows
         made = passes.residual(sample_range(skeleton), rows, torch.arange(len(rows))[None], None)

@@ -118,9 +118,9 @@ class GpuStage(TorchStage):
             head = model.get_output_embeddings()
             head.forward = partial(_in_decode_blocks, head.forward)
         self._fixed, self._computed_rows = True, lambda rows: rows + -rows % DECODE_ROWS
-        if trouble := determinism.trial(self, self._skeleton, self.device):
+        if problem := determinism.trial(self, self._skeleton, self.device):
             self._fixed, self._computed_rows = False, unpadded
-        return trouble
+        return problem
 
     @torch.inference_mode()
     def _record_graphs(self, layers: fused.FusedLayers) -> None:

@@ -401,7 +401,7 @@ class Passes:
         """The LongRoPE length at which a growing session must be recomputed, or None for most models."""
         return self._ranges.limit if self._ranges is not None and recomputes_past_limit(self.skeleton.model) else None
 
-    def count_as(self, length: int) -> None:
+    def set_prompt_length(self, length: int) -> None:
         """Tell LongRoPE the prompt's full length, so that every chunk of the prompt uses the same rotary frequencies."""
         if self._ranges is not None:
             self._ranges.reached = length

@@ -306,7 +306,7 @@ class TorchStage:
 
     def _one(self, layers: LayerRange, item: Item, cache: StageCache, head: bool) -> torch.Tensor:
         counts_as = item.state.counts_as if isinstance(item.state, SingleState) else 0
-        self._passes.count_as(max(item.whole_prompt_len, counts_as))
+        self._passes.set_prompt_length(max(item.whole_prompt_len, counts_as))
         quiet = item.n - item.emit
         if not head:
             residual = self._single_residual(layers, item.start, item.rows, cache)
@@ -344,7 +344,7 @@ class TorchStage:
         """
         skeleton = self._skeleton
         kind = skeleton.config.model_type
-        why = determinism.may_pack(skeleton.config)
+        why = determinism.why_cannot_batch(skeleton.config)
         if why is None:
             determinism.use_packed(skeleton)
             self.packs = True
@@ -450,10 +450,10 @@ class TorchStage:
 
     def _prove(self) -> bool:
         """Enable deterministic arithmetic and test it. Warns if the test fails."""
-        trouble = self._steady() if self.packs else "sessions are not packed"
-        if trouble:
-            self.warnings.append(f"deterministic arithmetic is off: {trouble}")
-        return not trouble
+        problem = self._steady() if self.packs else "sessions are not packed"
+        if problem:
+            self.warnings.append(f"deterministic arithmetic is off: {problem}")
+        return not problem
 
     def _steady(self) -> str | None:
         """Make the packed layers batch-invariant. Returns None on success, or else the reason for the failure."""
@@ -462,16 +462,16 @@ class TorchStage:
         self._passes.focus(self.layers)
         self.blocks = determinism.steady(self._skeleton.model if self._fused is None else self._fused)
         if not self._widens:
-            self._computed_rows = determinism.in_few_sizes
-        elif not determinism.steady_alone(self._skeleton.model if self._fused is None else self._fused):
+            self._computed_rows = determinism.bucketed_batch_size
+        elif not determinism.is_single_row_invariant(self._skeleton.model if self._fused is None else self._fused):
             self._computed_rows = determinism.at_least_two
-        trouble = determinism.trial(self, self._skeleton)
+        problem = determinism.trial(self, self._skeleton)
         # Operators other than matmuls may also round differently for a single token, so pad batches to two and test
         # again.
-        if trouble and self._widens:
+        if problem and self._widens:
             self._computed_rows = determinism.at_least_two
-            trouble = determinism.trial(self, self._skeleton)
-        return trouble
+            problem = determinism.trial(self, self._skeleton)
+        return problem
 
     def _token_bytes_of(self, layers: LayerRange) -> int:
         """Return a session's memory per token on ``layers``, measured once with a test run."""

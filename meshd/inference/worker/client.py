@@ -53,7 +53,7 @@ from meshd.links.codec import Packed
 from meshd.links.interface import Message
 from meshd.models.dtypes import WIRE_BYTES
 from meshd.models.sizes.kv_budget import kv_bytes_for
-from meshd.models.sizes.offload import GpuLimit, undivided_shares
+from meshd.models.sizes.offload import GpuLimit, single_device_placement
 from meshd.planning.node_memory import NO_RESERVE, CopyReserve
 from meshd.system import device
 from meshd.system.process import Child
@@ -508,7 +508,7 @@ def _info(
         kv_type=loaded.kv_type,
         threads=config.threads,
         kv_tokens=loaded.kv_tokens,
-        placement=loaded.placement or undivided_shares(config.gpu, spec, config.layers),
+        placement=loaded.placement or single_device_placement(config.gpu, spec, config.layers),
         from_disk=config.from_disk,
     )
 

@@ -20,7 +20,7 @@ from msgspec import structs
 from meshd import system
 from meshd.errors import EngineFailed
 from meshd.inference.worker.calls import messages
-from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, for_daemon
+from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, to_error_reply
 from meshd.inference.worker.calls.messages import COLOCATED
 from meshd.inference.worker.loop import Loop
 from meshd.links.interface import Message
@@ -69,9 +69,9 @@ class HostLink(WorkerLink):
         It may not while the draft model is active, because the next step will include draft tokens and should not be
         delayed.
         """
-        has_guessed = self._has_drafted
+        has_drafted = self._has_drafted
         self._has_drafted = False
-        return not (has_guessed or self._is_drafting)
+        return not (has_drafted or self._is_drafting)
 
     def take(self, timeout_s: float) -> list[WorkerCall | Withdrawn]:
         """Return the calls for the main model, and run the draft model while waiting for them.
@@ -126,7 +126,7 @@ class HostLink(WorkerLink):
         try:
             self._colocated = self._load(messages.WorkerConfig.read_untrusted(call.message))
         except Exception as error:  # noqa: BLE001  # The main model keeps serving without a draft model.
-            self.fail(call.number, for_daemon(error))
+            self.fail(call.number, to_error_reply(error))
         else:
             self.reply(call.number, self._colocated.loaded.message())
         finally:

@@ -29,7 +29,7 @@ from meshd.inference.engine import Choice, Opening, PoolResize, Ran, Restore, Ru
 from meshd.inference.pictures import cut_before
 from meshd.inference.prefix import usable_tokens
 from meshd.inference.worker.calls import messages
-from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, for_daemon
+from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, to_error_reply
 from meshd.inference.worker.copying_stage import CopyingStage
 from meshd.inference.worker.drafting import HeadDrafting
 from meshd.inference.worker.kv import copies
@@ -508,13 +508,13 @@ class Loop:
         self._ledger.now = self._clock()
         prefixes = computed.prefixes(self._facts, self._stage.block_rows) if computed else None
         self._sessions.drop(session, prefixes, moved=ask.moved)
-        self._keep_cache_off_weights()
+        self._evict_cache_for_gpu_weights()
         self._sampler.drop(session)
         if self._head is not None:
             self._head.drop(session)
         self._answers.reply(call.number)
 
-    def _keep_cache_off_weights(self) -> None:
+    def _evict_cache_for_gpu_weights(self) -> None:
         """Evict cached prompts whose KV would displace weights from a GPU.
 
         Only running sessions and the latest conversation may do that.
@@ -573,7 +573,7 @@ class Loop:
             self._vitals.busy += 1
         else:
             self._vitals.failed += 1
-        self._answers.fail(number, for_daemon(error))
+        self._answers.fail(number, to_error_reply(error))
 
     # --- computation --------------------------------------------------------------------------------------------------
 

@@ -15,7 +15,7 @@ from meshd import system
 from meshd.errors import CallerError, MeshdError
 from meshd.inference.pooling import PoolInputs, TokenInput
 from meshd.inference.worker.calls import messages
-from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, for_daemon
+from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, to_error_reply
 
 _IDLE_POLL_S: Final = 0.25  # An idle loop wakes at this interval, so that its liveness counter advances.
 # The memory allocated for long inputs is released after this many idle iterations.
@@ -116,4 +116,4 @@ class PoolingLoop:
 
     def _fail(self, number: int, error: Exception) -> None:
         self._vitals.failed += 1
-        self._link.fail(number, for_daemon(error))
+        self._link.fail(number, to_error_reply(error))

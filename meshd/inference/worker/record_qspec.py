@@ -357,7 +357,7 @@ def _fill_unsharded(
             rankings.append(_Ranking.of(stage.lm_head(rows)))
             progress(len(recorded) / len(ids) / 2)
     for stage in _quantised_stages(folder, spec, spec.whole):
-        served = [_as_probed(stage, spec.whole, prompt) for prompt in ids]
+        served = [_run_as_verification(stage, spec.whole, prompt) for prompt in ids]
         noise = [*[0.0] * (spec.num_layers - 1), _drift(_errors(served, recorded))]
         writer.noise(noise, noise)
         _drop_unstable_ids(writer, rankings, stage, served)
@@ -405,7 +405,7 @@ def _served(stage: Stage, layers: LayerRange, prompts: Sequence[Array]) -> list[
     prefill and decode, so they run one prompt at a time, exactly as in a verification.
     """
     if not stage.packs:
-        return [_as_probed(stage, layers, rows) for rows in prompts]
+        return [_run_as_verification(stage, layers, rows) for rows in prompts]
     items = [Item(stage.state(layers), 0, len(rows), len(rows), 0, rows) for rows in prompts]
     return stage.step(layers, items, logits=False)
 
@@ -418,7 +418,7 @@ def _logits(stage: Stage, prompts: Sequence[Array]) -> Iterator[Array]:
         yield from np.split(stage.lm_head(np.concatenate(some)), np.cumsum([len(rows) for rows in some[:-1]]))
 
 
-def _as_probed(stage: Stage, layers: LayerRange, rows: Array) -> Array:
+def _run_as_verification(stage: Stage, layers: LayerRange, rows: Array) -> Array:
     """Run a prompt through ``layers`` as node verification does: a prefill followed by `STEPS` decode steps."""
     n = len(rows)
     return stage.step(layers, [Item(stage.state(layers), 0, n, n, n - STEPS, rows)], logits=False)[0]

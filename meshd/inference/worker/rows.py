@@ -10,7 +10,7 @@ from typing import Any, Final
 import numpy as np
 
 from meshd.errors import BadTensor
-from meshd.inference.pictures import FIRST_PICTURE_ID
+from meshd.inference.pictures import FIRST_IMAGE_TOKEN_ID
 from meshd.inference.worker.stage import Array, Stage
 from meshd.models.dtypes import DTYPES
 
@@ -83,11 +83,11 @@ def embedded_untrusted(body: bytes, n: int, stage: Stage) -> Array:
     ids, which are 0 at image positions, as in llama.cpp.
     """
     ids = np.frombuffer(body, "<i4", n)
-    of_picture = ids >= FIRST_PICTURE_ID
+    of_image = ids >= FIRST_IMAGE_TOKEN_ID
     records: Array = np.empty(n, [("id", np.int64), ("row", np.float32, stage.hidden_size)])
-    records["id"] = ids_untrusted(np.where(of_picture, 0, ids).astype("<i4").tobytes(), n, stage.vocab_size)
+    records["id"] = ids_untrusted(np.where(of_image, 0, ids).astype("<i4").tobytes(), n, stage.vocab_size)
     records["row"] = stage.embed(records["id"])
-    records["row"][of_picture] = residual_untrusted(body[4 * n :], int(of_picture.sum()), stage.hidden_size, "fp32")
+    records["row"][of_image] = residual_untrusted(body[4 * n :], int(of_image.sum()), stage.hidden_size, "fp32")
     return records
 
 

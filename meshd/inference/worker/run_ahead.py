@@ -57,25 +57,25 @@ class RunAhead:
         # Completed runs and their sampled tokens are kept here until `next_steps_ahead` is called.
         self._sampled: dict[SessionId, tuple[Run, int]] = {}
         self._steps: dict[SessionId, StepAhead] = {}
-        self._steps_until_calm = 0
+        self._cooldown_steps_left = 0
 
     def answered(self, run: Run, ran: Ran) -> None:
         """Record the token that a session's last queued step sampled, so that its next step can be precomputed."""
         draws_one = run.layers.start == 0 and len(ran.choices) == 1
         if draws_one and not (run.guessed or ran.drafts):
-            self._steps_until_calm = max(0, self._steps_until_calm - 1)
+            self._cooldown_steps_left = max(0, self._cooldown_steps_left - 1)
             # Do not precompute after a prefill if there is only one session, because its next step often has draft
             # tokens.
             if run.n == 1 or len(self._sessions) > 1:
                 self._sampled[run.session] = run, ran.choices[0].token
         elif run.start >= run.prompt_len:
-            self._steps_until_calm = COOLDOWN_STEPS * len(self._sessions)
+            self._cooldown_steps_left = COOLDOWN_STEPS * len(self._sessions)
 
     def next_steps_ahead(self) -> list[StepAhead]:
         """Return the next steps for the tokens sampled since the last call. The caller queues them."""
         drawn = self._sampled
         self._sampled = {}
-        delays_others = self._steps_until_calm and len(self._sessions) > 1
+        delays_others = self._cooldown_steps_left and len(self._sessions) > 1
         if not drawn or not self._stage.runs_ahead or delays_others or not self._allowed():
             return []
         steps = []

@@ -250,7 +250,7 @@ PIPELINE_WAIT_FRACTION: Final = 0.25
 # A batch stops waiting once no new step has arrived for this fraction of a decode step's duration.
 ARRIVAL_GAP_FRACTION: Final = 0.12
 HISTORY_TICKS: Final = 3  # The expected batch size is estimated from this many recent batches.
-GONE_AFTER_STEPS: Final = 4.0  # Decoding counts as finished when no batch has run for this many step durations.
+DECODE_IDLE_STEPS: Final = 4.0  # Decoding counts as finished when no batch has run for this many step durations.
 # The newest sample has this weight in the moving averages of step time and round-trip time.
 EWMA_WEIGHT: Final = 0.2
 # The time of the last reply, from which round trips are measured, is kept for at most this many sessions.
@@ -279,7 +279,7 @@ class BatchWindow:
 
     def has_decoders(self, now: float) -> bool:
         """True while any session is decoding, even if none has a step queued now."""
-        return any(self._ticks) and self._step_s is not None and now - self._ended <= GONE_AFTER_STEPS * self._step_s
+        return any(self._ticks) and self._step_s is not None and now - self._ended <= DECODE_IDLE_STEPS * self._step_s
 
     def arrived(self, session: Hashable, at: float) -> None:
         """Record a decode step's arrival."""

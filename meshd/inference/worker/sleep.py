@@ -24,7 +24,7 @@ from meshd import system
 from meshd.errors import NeedRows, RangeNotHeld
 from meshd.inference.engine import BeginCopy, Export, ExportSnapshot, MarkCopy, StorePiece
 from meshd.inference.worker.calls import messages
-from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, for_daemon
+from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, to_error_reply
 from meshd.inference.worker.copying_stage import Bytes, StateFormat, StateRows
 from meshd.inference.worker.kv.copy_store import CopyStore, StandingCopy
 from meshd.inference.worker.kv.ledger import COPIES, KvLedger
@@ -201,7 +201,7 @@ class Sleeper:
         except _StageNeededError:
             return False
         except Exception as error:  # noqa: BLE001  # A failed call must not affect the others.
-            link.fail(call.number, for_daemon(error))
+            link.fail(call.number, to_error_reply(error))
         else:
             link.reply(call.number, reply)
         return True

@@ -36,7 +36,7 @@ class ThreadGovernor:
         self.threads = max(1, most - 1)
         self._most = most
         self._waited_s, self._waited_before_s = waited_s, waited_s()
-        self._computed_s = self._crowded_s = 0.0
+        self._computed_s = self._contended_s = 0.0
         # The engine waits this long before adding a thread again. The wait doubles after each failed attempt.
         self._pause_s = INITIAL_BACKOFF_S
         self._tried_at = self._try_at = self._decided_at = -math.inf
@@ -49,11 +49,11 @@ class ThreadGovernor:
         before_s, self._waited_before_s = self._waited_before_s, self._waited_s()
         waiting = (self._waited_before_s - before_s) / self._computed_s
         # Waiting counts as contention only if it costs more than dropping a thread would.
-        is_crowded = waiting >= max(CONTENTION_THRESHOLD, 1 / self.threads)
-        self._crowded_s = self._crowded_s + self._computed_s if is_crowded else 0.0
+        is_contended = waiting >= max(CONTENTION_THRESHOLD, 1 / self.threads)
+        self._contended_s = self._contended_s + self._computed_s if is_contended else 0.0
         just_tried, self._computed_s = self._tried_at >= self._decided_at, 0.0
         self._decided_at = now
-        if self.threads > 1 and self._crowded_s > (0.0 if just_tried else CONTENTION_GRACE_S):
+        if self.threads > 1 and self._contended_s > (0.0 if just_tried else CONTENTION_GRACE_S):
             failed = now - self._tried_at < _STABLE_AFTER_S
             self._pause_s = min(2 * self._pause_s, MAX_BACKOFF_S) if failed else INITIAL_BACKOFF_S
             self.threads, self._try_at = max(1, self.threads - max(1, round(waiting))), now + self._pause_s

@@ -38,12 +38,12 @@ class LaunchdJob(Service):
         self.file.parent.mkdir(parents=True, exist_ok=True)
         self.file.write_bytes(self._definition())
         self.file.chmod(0o644)  # launchd rejects a file that other users can write.
-        cure = "allow it in System Settings > General > Login Items"
+        remedy = "allow it in System Settings > General > Login Items"
         if self.per_user:
-            cure = "--user needs a login at the Mac's screen; over SSH, use sudo without --user"
+            remedy = "--user needs a login at the Mac's screen; over SSH, use sudo without --user"
         try:
-            shell.must(["launchctl", "enable", self._target], timeout_s=SERVICE_TIMEOUT_S, cure=cure)
-            shell.must(["launchctl", "bootstrap", self._domain, self.file], timeout_s=SERVICE_TIMEOUT_S, cure=cure)
+            shell.must(["launchctl", "enable", self._target], timeout_s=SERVICE_TIMEOUT_S, cure=remedy)
+            shell.must(["launchctl", "bootstrap", self._domain, self.file], timeout_s=SERVICE_TIMEOUT_S, cure=remedy)
         except BaseException:
             self.file.unlink()  # Otherwise launchd would load the job at the next login.
             raise
@@ -51,10 +51,10 @@ class LaunchdJob(Service):
 
     def start(self) -> None:
         self.stop()
-        cure = "it needs a login at the Mac's screen" if self.per_user else "it needs sudo"
+        remedy = "it needs a login at the Mac's screen" if self.per_user else "it needs sudo"
         # The -k flag forces a restart even if launchd has not yet noticed that the old process exited.
         command = ["launchctl", "kickstart", "-k", self._target]
-        shell.must(command, timeout_s=SERVICE_TIMEOUT_S, cure=cure, privileged=not self.per_user)
+        shell.must(command, timeout_s=SERVICE_TIMEOUT_S, cure=remedy, privileged=not self.per_user)
         self._await_start()
 
     def stop(self) -> None:

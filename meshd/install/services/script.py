@@ -96,8 +96,8 @@ class CronJob(BareScript):
         crontab = shutil.which("crontab")
         if crontab is None or Path(crontab).resolve().name != "busybox":
             return ""
-        cure = f"install cronie, or have this device's init start {self.file} at boot"
-        return f"most builds of BusyBox's cron ignore @reboot: {cure}"
+        remedy = f"install cronie, or have this device's init start {self.file} at boot"
+        return f"most builds of BusyBox's cron ignore @reboot: {remedy}"
 
 
 class TermuxBoot(BareScript):
@@ -180,6 +180,6 @@ def _run_crontab(flag: str, table: str = "") -> str:
     except (OSError, subprocess.TimeoutExpired) as error:
         raise InstallFailed(str(error)) from None
     if done.returncode:
-        said = (done.stderr or done.stdout).decode(errors="replace")
-        raise InstallFailed(" ".join(said.split()) or f"exit status {done.returncode}")
+        output = (done.stderr or done.stdout).decode(errors="replace")
+        raise InstallFailed(" ".join(output.split()) or f"exit status {done.returncode}")
     return os.fsdecode(done.stdout)

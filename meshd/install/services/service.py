@@ -142,7 +142,7 @@ def wait_until(condition: Callable[[], object], failure: str) -> None:
 
 def stop(find: Callable[[], int | None]) -> None:
     """Stop the process that ``find`` returns and wait for it to exit. Kill it if it does not drain in time."""
-    for end, flag, patience_s in ((system.ask_to_stop, "-15", SERVICE_TIMEOUT_S), (system.kill, "-9", 10)):
+    for end, flag, timeout_s in ((system.ask_to_stop, "-15", SERVICE_TIMEOUT_S), (system.kill, "-9", 10)):
         if (pid := find()) is None:
             return
         try:
@@ -154,6 +154,6 @@ def stop(find: Callable[[], int | None]) -> None:
                 shell.must(["kill", flag, str(pid)], f"process {pid} cannot be stopped", privileged=True)
             else:
                 raise InstallFailed(f"process {pid} cannot be stopped; {RUN_AS_ADMIN_HINT}") from None
-        poll_until(lambda: find() is None, patience_s)
+        poll_until(lambda: find() is None, timeout_s)
     if (pid := find()) is not None:
         raise InstallFailed(f"process {pid} does not end; look at it with: ps -fp {pid}")

@@ -99,7 +99,7 @@ class UpgradeService:
             if letter.message is None:
                 raise BadFrame("the upgrade request is missing")
             if letter.node == self._roster.directory.self_id:
-                answer = await self._follow_untrusted(letter.node, letter.message, refusal="")
+                answer = await self._handle_request_untrusted(letter.node, letter.message, refusal="")
             else:
                 answer = await self._send(letter.node, letter.message)
         except MeshdError as error:
@@ -121,7 +121,9 @@ class UpgradeService:
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
         """Serve an ``upgrade.*`` stream."""
         settings = await trio.to_thread.run_sync(self._settings)
-        answer = await self._follow_untrusted(peer, message, refusal=consent.refusal(settings, peer, keyed=self._keyed))
+        answer = await self._handle_request_untrusted(
+            peer, message, refusal=consent.refusal(settings, peer, keyed=self._keyed)
+        )
         with trio.move_on_after(WHEEL_TIMEOUT_S):
             await stream.send(answer)
             await stream.end()
@@ -150,7 +152,7 @@ class UpgradeService:
             return ""
         return consent.refusal(settings, sender, keyed=self._keyed)
 
-    async def _follow_untrusted(self, sender: NodeId, order: Message, *, refusal: str) -> Message:
+    async def _handle_request_untrusted(self, sender: NodeId, order: Message, *, refusal: str) -> Message:
         if order.kind == AskWheel.KIND:
             wheel = await trio.to_thread.run_sync(lambda: with_kernels(own_wheel(), build.TARGETS))
             return BuildWheel(__version__, own_build(), wheel).message()
@@ -165,8 +167,8 @@ class UpgradeService:
                 self._try(TryBuild.read_untrusted(order), sender, by)
             else:
                 self._judge(BuildVerdict.read_untrusted(order), by)
-        refusal, failure, trouble = (text[:1000] for text in (refusal, self._failure, self._problem()))
-        return NodeBuild(__version__, own_build(), self._phase, refusal, failure, trouble, _own_kernels()).message()
+        refusal, failure, problem = (text[:1000] for text in (refusal, self._failure, self._problem()))
+        return NodeBuild(__version__, own_build(), self._phase, refusal, failure, problem, _own_kernels()).message()
 
     def _begin(self, sent: BuildWheel, sender: NodeId, by: str) -> None:
         if self._phase not in ("idle", "prepared"):

@@ -209,9 +209,9 @@ def load(path: Path) -> KeyRing:
     except UsageError as error:
         raise StateError(f"the mesh key {path} is damaged: {error.message}", param="--mesh-key") from error
     if not 1 <= len(keys) <= MAX_KEYS:
-        cure = f"; remove {'keys' if keys else 'the file, then run `meshd key new` or `meshd key add LINE`'}"
+        remedy = f"; remove {'keys' if keys else 'the file, then run `meshd key new` or `meshd key add LINE`'}"
         raise StateError(
-            f"the mesh key {path} holds {len(keys)} keys instead of 1 to {MAX_KEYS}{cure}", param="--mesh-key"
+            f"the mesh key {path} holds {len(keys)} keys instead of 1 to {MAX_KEYS}{remedy}", param="--mesh-key"
         )
     return KeyRing(keys)
 

@@ -18,7 +18,7 @@ from meshd.models.formats.checkpoint import read_json
 from meshd.models.formats.manifest import SidecarRecord
 from meshd.models.formats.sidecars import PROJECTOR, record_of
 from meshd.models.gguf.architectures import SECTION
-from meshd.models.gguf.picture_input import why_no_pictures
+from meshd.models.gguf.picture_input import why_no_images
 from meshd.models.gguf.reader import Gguf, open_gguf
 from meshd.models.names import plain_quantisation
 from meshd.models.quantize.projector import convert_projector, has_projector
@@ -58,8 +58,8 @@ class ProjectorSource(SidecarSource):
             if given is not None:
                 raise ModelRefused("--mmproj goes with a GGUF model, which llama.cpp computes")
             if "vision_config" in config:
-                cure = "it with --quantize Q8_0" if has_projector(config) else "a GGUF of it that has an mmproj file"
-                self._context.warn(f"a checkpoint reads only text; for images, pull {cure}")
+                remedy = "it with --quantize Q8_0" if has_projector(config) else "a GGUF of it that has an mmproj file"
+                self._context.warn(f"a checkpoint reads only text; for images, pull {remedy}")
             return None
         if given is not None:
             self._context.watch.add(given)
@@ -114,4 +114,4 @@ def _fault(projector: Gguf, config: _Config) -> str:
         return "it feeds several layers of the model (DeepStack, as in Qwen3-VL), which meshd does not support"
     if kind not in _TYPES_WITHOUT_OUTPUT_SIZE and (own := about.get("clip.vision.projection_dim") or width) != width:
         return f"its rows have {own} values and the model's {width}, so it belongs to another model"
-    return why_no_pictures({key: value for key, (_, value) in config[SECTION]["metadata"].items()}, kind)
+    return why_no_images({key: value for key, (_, value) in config[SECTION]["metadata"].items()}, kind)

@@ -24,7 +24,7 @@ from meshd.models.download.draft_head_sources import DraftHeadSource
 from meshd.models.download.other_stores import LM_STUDIO, OLLAMA, FoundModel, find_elsewhere
 from meshd.models.download.projector_sources import ProjectorSource
 from meshd.models.download.shared_progress import SharedProgress
-from meshd.models.download.updates import Update, own_parts, unchecked_warning
+from meshd.models.download.updates import Update, unchecked_warning, user_overrides
 from meshd.models.download.variant import Variant
 from meshd.models.dtypes import SAFETENSORS
 from meshd.models.eviction import replaced
@@ -40,11 +40,11 @@ from meshd.models.source_watch import SourceChanged
 from meshd.models.sources.other_programs import (
     found_source,
     has_changed,
+    import_preset,
     is_complete,
     is_import,
-    refuse_worse,
-    take_preset,
-    warn_of_dialect,
+    reject_degraded_import,
+    warn_if_ollama_format,
     was_copied_from,
 )
 from meshd.models.sources.paths import is_on_disk
@@ -67,7 +67,7 @@ Advise = Callable[[Source, Path], str]
 It receives a folder with the config and tokenizer files before the weights are transferred.
 """
 
-TryOut = Callable[[Path, Callable[[], bool]], None]
+TokenizerCheck = Callable[[Path, Callable[[], bool]], None]
 """A callback that tests the tokenizer and chat template in a folder, and may raise to prevent the transfer.
 
 The first argument is the folder. The second is a function that returns whether the tokenizer can be read, and warns if
@@ -106,7 +106,7 @@ class PullHooks:
     # This callback receives a message whenever the pull deletes a model that it has replaced.
     log: Callable[[str], None] = lambda _: None
     accept: Accept | None = None
-    try_out: TryOut | None = None
+    try_out: TokenizerCheck | None = None
     advise: Advise | None = None
     record: Record | None = None
 
@@ -271,15 +271,15 @@ class _Pull:
         if seeks_new and found and was_copied_from(stored, found):
             found = replace(found, name=stored.name)
             if has_changed(stored, found, self.store, quantised=self.quantised):
-                return self._with(replace(self.options, variant=own_parts(stored)))._copy(found)
-            take_preset(found, stored, self.store, self.warn)
+                return self._with(replace(self.options, variant=user_overrides(stored)))._copy(found)
+            import_preset(found, stored, self.store, self.warn)
         elif seeks_new and stored.manifest.revision and "/" in stored.name:
             # The model was imported from the Hugging Face cache.
             return self.by_name(stored.name, None)
         elif seeks_new and self.options.update is not Update.LOCAL:
             other = f"it is no copy of the one that {found.owner} has" if found else _NO_SOURCE
             self.warn(unchecked_warning(stored, other))
-        warn_of_dialect(stored, self.warn)
+        warn_if_ollama_format(stored, self.warn)
         return stored if self._is_acceptable(stored) else None
 
     def _copy(self, found: FoundModel) -> StoredModel:
@@ -287,7 +287,7 @@ class _Pull:
         self.warn(f"{found.name} is copied from {found.owner}, so nothing is downloaded")
         try:
             with disk_errors(found.path):
-                refuse_worse(
+                reject_degraded_import(
                     found, has_template=self.options.variant is not None and self.options.variant.template is not None
                 )
             # An LM Studio file is imported with a saved fingerprint, which is the only way to detect later that it has
@@ -299,7 +299,7 @@ class _Pull:
             raise
         except LocalError as error:
             raise ModelRefused(f"the {found.name} of {found.owner} cannot be used: {error.message}") from error
-        take_preset(found, model, self.store, self.warn)
+        import_preset(found, model, self.store, self.warn)
         return model
 
     def _keeps_stored_model(self, model: StoredModel, obstacle: str) -> bool:
@@ -327,9 +327,9 @@ class _Pull:
                 fingerprint = source.fingerprint()
             try:
                 if fingerprint and self.options.reuse:
-                    model = self._take_once(source, self.store.receipt(fingerprint))
+                    model = self._import_unless_unchanged(source, self.store.receipt(fingerprint))
                 else:
-                    model = self._take_current(source, seeks_new=seeks_new)
+                    model = self._pull_if_outdated(source, seeks_new=seeks_new)
             except (ModelRefused, StoreFull) as error:
                 is_mere_copy = source.local and not source.mixture
                 if is_mere_copy or (source.local and isinstance(error, SourceChanged)):
@@ -348,7 +348,7 @@ class _Pull:
         with suppress(OSError):
             downloads.discard(self.store.downloads.path(self.context.download_key(source)))
 
-    def _take_once(self, source: Source, receipt: Path) -> StoredModel:
+    def _import_unless_unchanged(self, source: Source, receipt: Path) -> StoredModel:
         """Import a model from local files, or reuse the stored model if it was built from the same files.
 
         The file ``receipt`` holds the digest of the model that an earlier import of these files produced.
@@ -357,7 +357,7 @@ class _Pull:
         is_their_copy = held is not None and receipt.read_bytes() == held.spec.digest.encode()
         return self._install(source.opened(self.context), held if is_their_copy else None, seeks_new=False)
 
-    def _take_current(self, source: Source, *, seeks_new: bool) -> StoredModel:
+    def _pull_if_outdated(self, source: Source, *, seeks_new: bool) -> StoredModel:
         """Return the stored model for a source, pulling it first if it is missing or the source has a newer version."""
         store = self.store
         context = self.context
@@ -375,7 +375,7 @@ class _Pull:
             return likely
         if held is not None and self.options.update is not Update.LOCAL:
             if newer := source.newer_than(held, context):
-                job = self._with(replace(self.options, variant=self.options.variant or own_parts(held)))
+                job = self._with(replace(self.options, variant=self.options.variant or user_overrides(held)))
                 return job._install(newer, None, seeks_new=False)
             if self.options.update is Update.ONLY:
                 return held

@@ -23,7 +23,7 @@ def unchecked_warning(model: StoredModel, why: str) -> str:
     return f"could not look for a newer {model.name}, so the stored one stays: {why}"
 
 
-def own_parts(model: StoredModel) -> Variant | None:
+def user_overrides(model: StoredModel) -> Variant | None:
     """Return the user-supplied chat template and projector, to carry over to an update. Raises UsageError."""
     own = given_parts(model)
     return Variant.of(None, own.get("template"), own.get("projector"))

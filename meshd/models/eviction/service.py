@@ -35,7 +35,7 @@ _MAX_EVICTION_ROUNDS: Final = 8
 # The maximum random delay before an eviction attempt grows by this much with each attempt.
 _ROUND_PAUSE_S: Final = 1.0
 
-AskNeighbours = Callable[[str, str, Mapping[str, int], int, bool], Awaitable[Mapping[str, str]]]
+AskPeersToKeep = Callable[[str, str, Mapping[str, int], int, bool], Awaitable[Mapping[str, str]]]
 """A function that asks peers to keep their copies of files. See `sharing.promises.ask_for_promises`."""
 
 
@@ -91,7 +91,7 @@ class Evictor:
         store: ModelStore,
         log: Callable[[Eviction], None],
         *,
-        neighbours: AskNeighbours | None,
+        neighbours: AskPeersToKeep | None,
         in_use: Callable[[Path], Sequence[LayerRange]],
         offline: bool,
     ) -> None:
@@ -130,7 +130,7 @@ class Evictor:
             candidates = [_Candidates(model, files), *await self._spares(others.values())]
             await self._evict(candidates, short_bytes, f"to free space for layers {layers}", asks_hub=may_pull)
 
-    async def former_spares(self, folder: Path, *, but: Sequence[LayerRange]) -> None:
+    async def evict_unused_spares(self, folder: Path, *, but: Sequence[LayerRange]) -> None:
         """Delete the layer files in ``folder`` that were stored only for failover (spares).
 
         A file is deleted only if a peer promises to keep its own copy. The layer ranges in ``but`` are not deleted.
@@ -140,7 +140,7 @@ class Evictor:
                 spares = await self._spares([model], but)
                 await self._evict(spares, None, "that no spare needs any more", asks_hub=False)
 
-    async def ground_for_replaced(self, kept: str, name: str) -> str:
+    async def reason_to_delete_replaced(self, kept: str, name: str) -> str:
         """Return the reason why a model that was replaced by another may be deleted, or "" if it may be the last copy.
 
         ``kept`` is the model's current name, and ``name`` is its old name. If this device got its layers from peers,
@@ -194,7 +194,7 @@ class Evictor:
         if not 0 < wanted_bytes <= all_bytes:
             return []
         done: list[Eviction] = []
-        async with _under_notice(candidates) as token:
+        async with _marked_for_eviction(candidates) as token:
             await self._prove(candidates, wanted_bytes, token, asks_hub=asks_hub and not self._offline)
             going = evictions(_files(candidates), short_bytes)
             if short_bytes and not going:
@@ -254,7 +254,7 @@ class Evictor:
 
 
 @asynccontextmanager
-async def _under_notice(candidates: Sequence[_Candidates]) -> AsyncIterator[str]:
+async def _marked_for_eviction(candidates: Sequence[_Candidates]) -> AsyncIterator[str]:
     """Mark the candidate files with eviction notices while the block runs, and yield the notices' random token.
 
     Only files that have no confirmed copy elsewhere are marked.

@@ -33,7 +33,7 @@ def take_form(folder: Path, other: Manifest) -> bool:
     return True
 
 
-def keep_form(old: Path, new: Path) -> bool:
+def preserve_shardability(old: Path, new: Path) -> bool:
     """Make the model in ``new`` shardable or unshardable, to match the folder ``old`` that it replaces.
 
     Other nodes may rely on that setting. Returns whether ``new`` was changed.

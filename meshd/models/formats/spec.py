@@ -481,10 +481,10 @@ def head_size(text: Mapping[str, Any], hidden: int) -> int:
 
 
 def _tie(config: Mapping[str, Any], text: Mapping[str, Any]) -> bool | None:
-    said = [part.get("tie_word_embeddings") for part in (config, text)]
-    if True in said:
+    declared = [part.get("tie_word_embeddings") for part in (config, text)]
+    if True in declared:
         return True
-    return False if False in said else None
+    return False if False in declared else None
 
 
 def _dtype(checkpoint: Checkpoint) -> str:

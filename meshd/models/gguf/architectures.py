@@ -386,7 +386,7 @@ def layout_of(metadata: Metadata, layers: LayerRange) -> BlockLayout:
     if rules.uncut and len(own) < count:
         raise ModelRefused(f"this model of architecture {metadata['general.architecture']!r} cannot be sharded")
     if (division := division_of(metadata)) is not None:
-        return _divided_layout(metadata, division, layers)
+        return _sharded_layout(metadata, division, layers)
     kinds = windowed_layers(metadata), recurrent_layers(metadata), attention_layers(metadata)
     more = [kind[0] for kind in kinds if kind and not set(kind) & set(own)]
     more += [layers.start] * ((count if count == rules.whole else rules.fewest) - len(own) - len(more))
@@ -403,7 +403,7 @@ def layout_of(metadata: Metadata, layers: LayerRange) -> BlockLayout:
     return BlockLayout((*before, *own, *more), range(len(before), len(before) + len(own)))
 
 
-def _divided_layout(metadata: Metadata, division: Division, layers: LayerRange) -> BlockLayout:
+def _sharded_layout(metadata: Metadata, division: Division, layers: LayerRange) -> BlockLayout:
     count = layer_count(metadata)
     # llama.cpp expects the dense layers and the layers counted by ``hash_layer_count`` at the start of a model.
     leading = max(_architecture_value(metadata, key) or 0 for key in (_DENSE_LAYERS_KEY, "hash_layer_count"))
@@ -519,7 +519,7 @@ def attention_widths(metadata: Metadata, layout: BlockLayout) -> tuple[int, int]
     return _architecture_value(metadata, "attention.key_length") or right, right
 
 
-def part_shared(facts: GgufFacts, layout: BlockLayout) -> dict[str, tuple[str, bytes]]:
+def shard_shared_tensors(facts: GgufFacts, layout: BlockLayout) -> dict[str, tuple[str, bytes]]:
     """Return the small shared tensors, such as RoPE frequency factors, that one shard of the model needs."""
     metadata, shared = facts.values, dict(facts.shared)
     if facts.architecture == "gemma4" and set(layout.blocks) <= set(windowed_layers(metadata)):

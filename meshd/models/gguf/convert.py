@@ -131,10 +131,10 @@ def read_layout(
     """
     architecture = str(metadata.get("general.architecture", ""))
     if architecture not in ARCHITECTURES:
-        known, cure = ", ".join(sorted(ARCHITECTURES)), "pull the model's safetensors checkpoint instead"
+        known, remedy = ", ".join(sorted(ARCHITECTURES)), "pull the model's safetensors checkpoint instead"
         if architecture in architectures.ARCHITECTURES:
-            cure = f"llama.cpp runs it as it is (meshd install gguf, or the extra [gguf]); or {cure}"
-        raise ModelRefused(f"GGUF architecture {architecture!r} cannot be converted (only {known}); {cure}")
+            remedy = f"llama.cpp runs it as it is (meshd install gguf, or the extra [gguf]); or {remedy}"
+        raise ModelRefused(f"GGUF architecture {architecture!r} cannot be converted (only {known}); {remedy}")
     keys = _Keys(architecture, metadata)
     _refuse_variants(keys)
     embedding = shapes.get("token_embd.weight")
@@ -215,12 +215,14 @@ def _llama3_scaling(factors: Sequence[float], theta: float) -> Json:
     """
     waves = [2 * math.pi * theta ** (place / len(factors)) for place in range(len(factors))]
     for context in _ORIGINAL_CONTEXTS if min(factors) > 0 else ():
-        kept = _kept_share(waves[-1], context)
+        kept = _unscaled_fraction(waves[-1], context)
         factor = (1 - kept) / (1 / factors[-1] - kept) if factors[-1] * kept < 1 else 0.0
         factor = float(f"{factor:.4g}")
         if factor > 1 and all(
             math.isclose(1 / (kept + (1 - kept) / factor), found, rel_tol=1e-3)
-            for kept, found in ((_kept_share(wave, context), found) for wave, found in zip(waves, factors, strict=True))
+            for kept, found in (
+                (_unscaled_fraction(wave, context), found) for wave, found in zip(waves, factors, strict=True)
+            )
         ):
             return {
                 "rope_type": "llama3",
@@ -234,7 +236,7 @@ def _llama3_scaling(factors: Sequence[float], theta: float) -> Json:
     )
 
 
-def _kept_share(wave: float, context: int) -> float:
+def _unscaled_fraction(wave: float, context: int) -> float:
     """Return the fraction of a RoPE frequency that Llama 3's scaling leaves unscaled, from 0 to 1."""
     return min(max((context / wave - 1) / 3, 0.0), 1.0)
 

@@ -171,10 +171,10 @@ def declared_quantisation(metadata: Mapping[str, Any]) -> str | None:
     """Return the file's declared quantisation, such as Q4_K_M, or None if it is absent or unknown."""
     import gguf  # noqa: PLC0415 - keeps numpy out of the daemon
 
-    said = metadata.get("general.file_type")
-    if said not in set(gguf.LlamaFileType) - {gguf.LlamaFileType.GUESSED}:
+    declared = metadata.get("general.file_type")
+    if declared not in set(gguf.LlamaFileType) - {gguf.LlamaFileType.GUESSED}:
         return None
-    return str(gguf.LlamaFileType(said).name.partition("_")[2])  # The enum names look like MOSTLY_Q4_K_M.
+    return str(gguf.LlamaFileType(declared).name.partition("_")[2])  # The enum names look like MOSTLY_Q4_K_M.
 
 
 def _shared(model: Gguf) -> Iterator[tuple[str, list[str]]]:

@@ -18,7 +18,7 @@ import msgspec
 
 from meshd import system
 from meshd.errors import ModelRefused
-from meshd.models.files import Progress, forget_cached
+from meshd.models.files import Progress, drop_page_cache
 from meshd.models.formats.checkpoint import TensorPlan, read_raw_header, write_safetensors
 from meshd.models.formats.digest import hash_tensor
 from meshd.models.gguf.keep import stored_form
@@ -128,4 +128,4 @@ class LayerCopy:
 def _read_once(tensor: GgufTensor) -> Iterator[bytes]:
     """Yield a tensor's bytes, then drop the source from the page cache to leave space for the stored copy."""
     yield from tensor.pieces()
-    forget_cached(tensor.file, tensor.start, tensor.size_bytes)
+    drop_page_cache(tensor.file, tensor.start, tensor.size_bytes)

@@ -9,18 +9,18 @@ from meshd.models.gguf.architectures import Metadata, listed
 _SURVEYED: Final = ("qwen2vl", "lfm2", "lfm2moe", "llama4", "muse-glimmer", "gemma4")
 """The architectures that support images although they are not in the main architecture table.
 
-They accept image embeddings just like token embeddings, apart from the factor that `picture_scale` returns.
+They accept image embeddings just like token embeddings, apart from the factor that `image_embedding_scale` returns.
 """
 
 _MROPE_PROJECTOR_TYPES: Final = ("qwen2vl_merger", "qwen2.5vl_merger", "qwen3vl_merger", "qwen2.5o")
 
 
-def has_grid(metadata: Metadata) -> bool:
+def uses_mrope(metadata: Metadata) -> bool:
     """Return whether the model encodes each patch's position within the image (M-RoPE)."""
     return any(metadata.get(f"{metadata['general.architecture']}.rope.dimension_sections") or ())
 
 
-def picture_scale(metadata: Metadata) -> float:
+def image_embedding_scale(metadata: Metadata) -> float:
     """Return the factor by which image embeddings are scaled before they enter a stage."""
     name = metadata["general.architecture"]
     if listed(metadata):  # Stages of these architectures expect embeddings that are already scaled.
@@ -30,11 +30,11 @@ def picture_scale(metadata: Metadata) -> float:
     return float(metadata[f"{name}.embedding_length"] ** -0.5) if name == "gemma4" else 1.0
 
 
-def why_no_pictures(metadata: Metadata, projector_type: str | None) -> str:
+def why_no_images(metadata: Metadata, projector_type: str | None) -> str:
     """Return why a model cannot use this type of vision projector, or "" if it can."""
     name = metadata["general.architecture"]
     if listed(metadata) is None and name not in _SURVEYED:
         return f"meshd cannot give images to this model of the architecture {name!r} yet"
-    if has_grid(metadata) and projector_type not in _MROPE_PROJECTOR_TYPES:
+    if uses_mrope(metadata) and projector_type not in _MROPE_PROJECTOR_TYPES:
         return f"meshd cannot place the rows of a projector of type {projector_type!r} yet"
     return ""

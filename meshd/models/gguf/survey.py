@@ -34,14 +34,14 @@ def survey_gguf(model: Gguf, folder: Path) -> Survey | None:
         return None
     architecture = model.metadata["general.architecture"]
     if architecture in OWN_CACHES:
-        return _ask_library(model, folder, "--divide", "--own-caches")
-    survey = _ask_library(model, folder)
+        return _run_inspection(model, folder, "--divide", "--own-caches")
+    survey = _run_inspection(model, folder)
     if architecture in DIVIDED and not survey.stride:
-        return _ask_library(model, folder, "--divide")
+        return _run_inspection(model, folder, "--divide")
     return survey
 
 
-def _ask_library(model: Gguf, folder: Path, *flags: str) -> Survey:
+def _run_inspection(model: Gguf, folder: Path, *flags: str) -> Survey:
     command = module_command("meshd.inference.llama_engine.survey", folder, *flags)
     refusal = f"GGUF architecture {model.metadata['general.architecture']!r} cannot be run"
     if importlib.util.find_spec("llama_cpp") is None:
@@ -55,15 +55,15 @@ def _ask_library(model: Gguf, folder: Path, *flags: str) -> Survey:
         raise ModelRefused(f"{refusal}: llama.cpp has not built it within {_LIMIT_S:.0f} s") from None
     if reports := [line for line in child.stdout.splitlines() if line.startswith(b"{")]:
         return msgspec.json.decode(reports[-1], type=Survey)
-    said = child.stderr.decode(errors="replace").strip().splitlines() or [f"exit {child.returncode}"]
-    if "unknown model architecture" in said[-1]:
+    output = child.stderr.decode(errors="replace").strip().splitlines() or [f"exit {child.returncode}"]
+    if "unknown model architecture" in output[-1]:
         raise ModelRefused(
             f"{refusal}: the llama.cpp of this meshd does not know it, so it is probably newer. "
             "Upgrade meshd (docs/upgrade.md), or take another model: `meshd search WORDS` finds some"
         )
     if child.returncode == 1:
-        raise ModelRefused(f"{refusal}: {said[-1]}")
-    raise ModelRefused(f"{refusal}: llama.cpp cannot do with it what meshd needs ({said[0].rpartition('/')[2]})")
+        raise ModelRefused(f"{refusal}: {output[-1]}")
+    raise ModelRefused(f"{refusal}: llama.cpp cannot do with it what meshd needs ({output[0].rpartition('/')[2]})")
 
 
 def header_of(model: Gguf) -> bytes:

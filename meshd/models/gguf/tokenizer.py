@@ -269,9 +269,9 @@ def end_tokens(metadata: Mapping[str, Any]) -> list[int]:
 
 def adds_begin_token(metadata: Mapping[str, Any]) -> bool:
     """Return whether BOS is prepended to raw text, according to the file or else llama.cpp's default."""
-    said = metadata.get("tokenizer.ggml.add_bos_token")
-    if said is not None:
-        return bool(said)
+    declared = metadata.get("tokenizer.ggml.add_bos_token")
+    if declared is not None:
+        return bool(declared)
     model = metadata.get("tokenizer.ggml.model")
     return model == "llama" or (model == "gpt2" and pre_tokenizer(metadata).adds_bos)
 

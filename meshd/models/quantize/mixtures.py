@@ -13,7 +13,7 @@ from typing import Final
 
 from meshd.errors import UsageError
 
-MIXTURES: Final[Mapping[str, str]] = {
+QUANTISATION_SCHEMES: Final[Mapping[str, str]] = {
     "Q2_K": "Q2_K",
     **dict.fromkeys(("Q3_K_S", "Q3_K_M", "Q3_K_L"), "Q3_K"),
     **dict.fromkeys(("Q4_K_S", "Q4_K_M"), "Q4_K"),
@@ -41,17 +41,17 @@ class ModelShape:
     tied: bool
 
 
-def mixture_named(text: str) -> str:
+def parse_quantisation(text: str) -> str:
     """Normalise a quantisation name. Raises UsageError, listing the valid names, if it is unknown."""
     name = _ALIASES.get(text.strip().upper(), text.strip().upper())
-    if name not in MIXTURES:
-        raise UsageError(f"meshd cannot quantise to {text[:40]!r}: take one of {', '.join(MIXTURES)}")
+    if name not in QUANTISATION_SCHEMES:
+        raise UsageError(f"meshd cannot quantise to {text[:40]!r}: take one of {', '.join(QUANTISATION_SCHEMES)}")
     return name
 
 
 def tensor_type(mixture: str, build: ModelShape, name: str, shape: tuple[int, ...]) -> str:
     """Return the quantisation type for the GGUF tensor ``name``."""
-    usual = MIXTURES[mixture]
+    usual = QUANTISATION_SCHEMES[mixture]
     if len(shape) == 1 or "ffn_gate_inp" in name:  # Norms, biases and the MoE router are not quantised.
         return "F32"
     if usual in ("F16", "BF16"):
@@ -77,7 +77,7 @@ def _in_layer(build: ModelShape, layer: int, role: str) -> Mapping[str, str]:
     match role:
         case "attn_k" | "attn_v" if build.experts == 8:
             # In Mixtral, attention is a small fraction of the weights, so more bits cost little.
-            return dict.fromkeys(MIXTURES, "Q8_0")
+            return dict.fromkeys(QUANTISATION_SCHEMES, "Q8_0")
         case "attn_output" if build.experts == 8:
             return dict.fromkeys(("Q2_K", "Q3_K_S", "Q3_K_M", "Q4_K_S", "Q4_K_M"), "Q5_K")
         case "attn_output":

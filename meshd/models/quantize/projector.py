@@ -17,7 +17,7 @@ import numpy as np
 
 from meshd.errors import ModelRefused
 from meshd.models.download.huggingface.hub import HubRepository
-from meshd.models.download.huggingface.hub_tensors import place_of, read_headers, read_places
+from meshd.models.download.huggingface.hub_tensors import place_of, read_headers, read_tensor_ranges
 from meshd.models.files import Progress
 from meshd.models.formats.checkpoint import TensorInfo, parse_json_untrusted, read_json
 from meshd.models.formats.spec import open_folder
@@ -126,7 +126,7 @@ def _values(origin: Path | HubRepository, tensor: TensorInfo, *, trusts_zeros: b
     if isinstance(origin, Path):
         pieces = local_tensors(origin, [tensor], trusts_zeros=trusts_zeros)[0].pieces()
     else:
-        pieces = (piece for _, piece in read_places(origin, [place_of(origin, tensor)]))
+        pieces = (piece for _, piece in read_tensor_ranges(origin, [place_of(origin, tensor)]))
     if tensor.dtype not in ("BF16", "F16", "F32"):
         raise ModelRefused(f"tensor {tensor.name!r} is {tensor.dtype}: only BF16, F16 and F32 can be converted")
     data = np.frombuffer(b"".join(pieces), np.uint8)

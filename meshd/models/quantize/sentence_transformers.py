@@ -230,8 +230,8 @@ def _special_ids(tokenizer: Any, layers: EmbedderSpec) -> dict[str, Any]:
 
 def _pooling_modes(files: CheckpointFiles, folder: str, spec: EmbedderSpec) -> tuple[PoolingMode, ...]:
     config = _module_config(files, folder)
-    said = config.get("pooling_mode") or [name for name in _POOLING if config.get(f"pooling_mode_{name}")] or "mean"
-    names = list(map(str, said if isinstance(said, list) else [said]))
+    declared = config.get("pooling_mode") or [name for name in _POOLING if config.get(f"pooling_mode_{name}")] or "mean"
+    names = list(map(str, declared if isinstance(declared, list) else [declared]))
     if unknown := [name for name in names if name not in _POOLING]:
         raise ModelRefused(f"{folder}/config.json pools by {unknown[0][:80]!r}, which meshd does not know")
     if spec.prompt and config.get("include_prompt") is False:
@@ -252,8 +252,8 @@ def _has_sigmoid(config: Json, general: Json) -> bool:
     Different sentence-transformers versions save this setting in three different places.
     """
     section = config.get("sentence_transformers")
-    said = general.get("activation_fn") or (section.get("activation_fn") if isinstance(section, dict) else None)
-    name = str(said or config.get("sbert_ce_default_activation_function") or "Sigmoid").rpartition(".")[2]
+    declared = general.get("activation_fn") or (section.get("activation_fn") if isinstance(section, dict) else None)
+    name = str(declared or config.get("sbert_ce_default_activation_function") or "Sigmoid").rpartition(".")[2]
     if name not in ("Sigmoid", "Identity"):
         raise ModelRefused(f"this cross-encoder's scores go through {name[:40]!r}, which meshd does not compute")
     return name == "Sigmoid"

@@ -24,7 +24,7 @@ import numpy as np
 from meshd import system
 from meshd.errors import ModelRefused
 from meshd.models.download.huggingface.hub import DamagedDownload, HubRepository
-from meshd.models.download.huggingface.hub_tensors import place_of, read_checked, read_headers, read_places
+from meshd.models.download.huggingface.hub_tensors import place_of, read_checked, read_headers, read_tensor_ranges
 from meshd.models.download.source_hashes import Excerpt
 from meshd.models.files import Progress
 from meshd.models.formats.checkpoint import DTYPE_BYTES, TensorInfo, encode_header
@@ -158,13 +158,13 @@ class Quantizer:
         total, done = (sum(part.source.size_bytes for part in some) for some in (parts, parts[:count]))
         noted, unflushed = done, set[Path]()
         if count:
-            self._recall_excerpts(folder / _RANGE_CHECKSUMS_FILE, parts[count:])
+            self._load_range_checksums(folder / _RANGE_CHECKSUMS_FILE, parts[count:])
         try:
             for part, chunks in groupby(self._quantised(parts[count:], checked=True), lambda rows: rows.part):
                 if done - noted >= _SAVE_PROGRESS_BYTES:
                     while unflushed:
                         system.flush(unflushed.pop())
-                    self._note_excerpts(folder / _RANGE_CHECKSUMS_FILE, part)
+                    self._save_range_checksums(folder / _RANGE_CHECKSUMS_FILE, part)
                     note.write_text(str(count))
                     noted = done
                 path, start = places[part.tensor.name]
@@ -183,7 +183,7 @@ class Quantizer:
             raise
         return folder
 
-    def _note_excerpts(self, note: Path, part: SourcePart) -> None:
+    def _save_range_checksums(self, note: Path, part: SourcePart) -> None:
         """Save the checksums of the byte ranges read so far from the current remote file.
 
         A resumed pull reads and hashes that whole file, and can then verify these ranges too.
@@ -192,7 +192,7 @@ class Quantizer:
             file = part.source.file
             note.write_bytes(msgspec.json.encode({file: origin.excerpts.get(origin.require(file), [])}))
 
-    def _recall_excerpts(self, note: Path, left: Sequence[SourcePart]) -> None:
+    def _load_range_checksums(self, note: Path, left: Sequence[SourcePart]) -> None:
         if isinstance(origin := self._origin, HubRepository) and left:
             file = left[0].source.file
             # The file may be missing if an earlier meshd version began this pull.
@@ -222,7 +222,7 @@ class Quantizer:
                 yield from each.pieces()
         else:
             places = [place_of(origin, each) for each in tensors]
-            read = read_checked if checked else read_places
+            read = read_checked if checked else read_tensor_ranges
             yield from (piece for _, piece in read(origin, places))
 
 

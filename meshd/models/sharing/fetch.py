@@ -52,7 +52,14 @@ from meshd.models.sharing.messages import ManifestRequest, ShareOffer
 from meshd.models.sharing.transfer import PeerSource, Transfer
 from meshd.models.storage.incoming_sidecar import IncomingSidecar
 from meshd.models.storage.later_sidecar import add_sidecar
-from meshd.models.storage.shard import IncomingShard, TensorRepair, WantedTensor, companions_of, free_name, shard_key
+from meshd.models.storage.shard import (
+    IncomingShard,
+    TensorRepair,
+    WantedTensor,
+    free_name,
+    read_metadata_files,
+    shard_key,
+)
 from meshd.models.storage.store import LocalModel, ModelStore, StoredModel
 from meshd.status.coverage import missing
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId, NodeStatus, stored_name
@@ -202,7 +209,7 @@ class Fetcher:
             found = await self._proven(digest, await self._offers(digest))
             async with self._downloading(shard_key(self._base(found[0])), digest, found[0].offer.name):
                 shard, _ = await self._begin_with_peer_files(digest, found)
-                return await trio.to_thread.run_sync(shard.restore_companions, folder)
+                return await trio.to_thread.run_sync(shard.restore_metadata_files, folder)
 
     async def adopt_sidecar(self, sidecar: Sidecar, digest: str, folder: Path) -> SidecarRecord | None:
         """Find a peer that has an optional model file, such as a vision projector, and add it to the local manifest.
@@ -444,7 +451,7 @@ class Fetcher:
 
         If those files do not match the manifest, the error reports a local change, and the peer is not banned.
         """
-        small = await trio.to_thread.run_sync(companions_of, stored)
+        small = await trio.to_thread.run_sync(read_metadata_files, stored)
         try:
             return await trio.to_thread.run_sync(
                 IncomingShard, self._store, self._base(found), found.offer.manifest, small
@@ -468,11 +475,11 @@ class Fetcher:
         base: str,
         progress: Progress,
     ) -> Transfer:
-        def has_hiccup(node: NodeId) -> bool:
+        def has_outage(node: NodeId) -> bool:
             member = self._roster.directory.get(node)
-            return member is not None and member.is_unheard and member.may_return
+            return member is not None and member.is_unresponsive and member.may_return
 
-        return Transfer(into, wanted, base, self._links, progress=progress, on_liar=self._bar, has_hiccup=has_hiccup)
+        return Transfer(into, wanted, base, self._links, progress=progress, on_liar=self._bar, has_outage=has_outage)
 
     async def _file(self, node: NodeId, digest: str, name: str, size: int) -> bytes:
         """Fetch one small file of exactly ``size`` bytes."""

@@ -16,7 +16,7 @@ from meshd.errors import BadFrame
 from meshd.links.codec import Count, Digest, Packed, Payload, Size, convert_untrusted
 from meshd.models.formats.checkpoint import NAME_CAP, QSPEC_FILE
 from meshd.models.storage.own_files import LAYER_FILE
-from meshd.models.storage.shard import COMPANION_CAP_BYTES, COMPANIONS
+from meshd.models.storage.shard import COMPANION_CAP_BYTES, METADATA_FILES
 from meshd.vocabulary import LayerRange, is_model_name, stored_name
 
 # File data is sent in chunks of this size, or of the larger size below if the requester allows it.
@@ -34,7 +34,7 @@ _RANGES_CAP: Final = 32
 _SIDECARS_CAP: Final = 16
 
 # A peer may request a metadata file only by one of these fixed names, never by a path.
-_Companion = Annotated[str, Meta(pattern=rf"\A({'|'.join(map(re.escape, (*COMPANIONS, QSPEC_FILE)))})\Z")]
+_Companion = Annotated[str, Meta(pattern=rf"\A({'|'.join(map(re.escape, (*METADATA_FILES, QSPEC_FILE)))})\Z")]
 _LayerFile = Annotated[str, Meta(pattern=rf"\A{LAYER_FILE.pattern}\Z")]
 _Part = tuple[Annotated[str, Meta(max_length=NAME_CAP)], Size]
 

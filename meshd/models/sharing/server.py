@@ -41,7 +41,7 @@ from meshd.models.sharing.messages import (
     ShareOffer,
 )
 from meshd.models.storage import backup, repair_log
-from meshd.models.storage.shard import COMPANION_CAP_BYTES, COMPANIONS, read_part
+from meshd.models.storage.shard import COMPANION_CAP_BYTES, METADATA_FILES, read_part
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.models.storage.store_thread import in_store_thread
 from meshd.models.storage.tensor_checks import TensorChecks
@@ -82,25 +82,25 @@ class _OpenModel:
 class ShareServer:
     """Serves peers' requests for model files, which arrive on streams whose kind begins with ``models.``.
 
-    ``rehearsals`` returns the synthetic test models that this node serves.
+    ``synthetic_models`` returns the synthetic test models that this node serves.
     """
 
-    def __init__(self, store: ModelStore, rehearsals: Callable[[], Iterable[HashModel]]) -> None:
+    def __init__(self, store: ModelStore, synthetic_models: Callable[[], Iterable[HashModel]]) -> None:
         self._store = store
-        self._synthetic_models = rehearsals
+        self._synthetic_models = synthetic_models
         self._places = trio.CapacityLimiter(MAX_STREAMS)
         # These requests have their own limiters, so that they do not queue behind multi-gigabyte transfers.
-        self._own_places = {
+        self._limiters_by_kind = {
             kind: trio.CapacityLimiter(MAX_STREAMS) for kind in (ManifestRequest.KIND, PromiseRequest.KIND)
         }
-        self._shelves: dict[str, _OpenModel] = {}
+        self._open_models: dict[str, _OpenModel] = {}
         self._damaged: set[tuple[str, str]] = set()  # Each entry is a model digest and a tensor name.
         self.sent_bytes = 0
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
         """Serve one request. Any error raised is sent to the peer and ends the stream."""
         del peer  # No access check is needed, because every connected peer is a cluster member and may fetch any model.
-        places = self._own_places.get(message.kind, self._places)
+        places = self._limiters_by_kind.get(message.kind, self._places)
         if places.statistics().tasks_waiting >= MAX_WAITING:
             raise Busy("too many peers fetch from this node")
         async with places:
@@ -111,24 +111,24 @@ class ShareServer:
                 await self._promise(PromiseRequest.read_untrusted(message), stream)
             elif message.kind == FileRequest.KIND:
                 file = FileRequest.read_untrusted(message)
-                await self._give_file(await self._shelf(file.digest), file.name, file.at, stream)
+                await self._send_file(await self._open_model(file.digest), file.name, file.at, stream)
             else:
                 tensors = PartsRequest.read_untrusted(message)
-                await self._give_parts(await self._shelf(tensors.digest), tensors, stream)
+                await self._send_tensors(await self._open_model(tensors.digest), tensors, stream)
             await stream.end()
 
     async def _offer(self, digest: str, newest: int) -> ShareOffer:
         for model in self._synthetic_models():
             if model.digest == digest:
                 return ShareOffer(model.name, "", (), {}, b"", rehearsal=f"{model.name},seed={model.seed}")
-        self._shelves.pop(digest, None)  # A new transfer is starting, so the model is read from disk again.
-        shelf = await self._shelf(digest)
+        self._open_models.pop(digest, None)  # A new transfer is starting, so the model is read from disk again.
+        shelf = await self._open_model(digest)
         if format_of(shelf.model.manifest) > newest:
             raise ModelNotFound(f"this node has no model {digest} that your version can read")
         return await in_store_thread(_offer_of, shelf)
 
     async def _promise(self, request: PromiseRequest, stream: Stream) -> None:
-        model = (await self._shelf(request.digest)).model
+        model = (await self._open_model(request.digest)).model
         if await in_store_thread(notices.is_posted, model.path, request.files, request.token):
             return
         folder = await in_store_thread(model.open)
@@ -136,13 +136,13 @@ class ShareServer:
             is_given = await in_store_thread(_keeps, model, folder, file)
             await _send(stream, Promise(file, is_given).message())
 
-    async def _shelf(self, digest: str) -> _OpenModel:
-        shelf = self._shelves.get(digest)
+    async def _open_model(self, digest: str) -> _OpenModel:
+        shelf = self._open_models.get(digest)
         if shelf is None:
             shelf = await in_store_thread(self._open, digest)
-            while len(self._shelves) >= _MAX_OPEN_MODELS:
-                del self._shelves[next(iter(self._shelves))]
-            self._shelves[digest] = shelf
+            while len(self._open_models) >= _MAX_OPEN_MODELS:
+                del self._open_models[next(iter(self._open_models))]
+            self._open_models[digest] = shelf
         return shelf
 
     def _open(self, digest: str) -> _OpenModel:
@@ -161,7 +161,7 @@ class ShareServer:
             qspec_sha256 = backup.qspec_sha256(model.path)
             return _OpenModel(model, folder.held(), folder.checkpoint.tensors, qspec_sha256, TensorChecks(model.path))
 
-    async def _give_file(self, shelf: _OpenModel, name: str, offset: int, stream: Stream) -> None:
+    async def _send_file(self, shelf: _OpenModel, name: str, offset: int, stream: Stream) -> None:
         path = shelf.model.path / name
         try:
             size_bytes = (await in_store_thread(path.stat)).st_size
@@ -181,12 +181,12 @@ class ShareServer:
         await trio.to_thread.run_sync(backup.restore, shelf.model.path)
         raise ModelNotFound(f"{name} of {shelf.model.name} is damaged on the peer's disk")
 
-    async def _give_parts(self, shelf: _OpenModel, request: PartsRequest, stream: Stream) -> None:
+    async def _send_tensors(self, shelf: _OpenModel, request: PartsRequest, stream: Stream) -> None:
         piece_bytes = LARGE_PIECE_BYTES if request.large else PIECE_BYTES
         for index, (name, offset) in enumerate(request.parts):
-            await self._give_tensor(shelf, name, offset, piece_bytes, partial(self._give, stream, index))
+            await self._send_tensor(shelf, name, offset, piece_bytes, partial(self._give, stream, index))
 
-    async def _give_tensor(
+    async def _send_tensor(
         self, shelf: _OpenModel, name: str, offset: int, piece_bytes: int, give: Callable[[int, bytes], Awaitable[None]]
     ) -> None:
         model = shelf.model
@@ -283,7 +283,7 @@ def _keeps(model: StoredModel, folder: ModelFolder, file: str) -> bool:
 
 def _offer_of(shelf: _OpenModel) -> ShareOffer:
     path, sidecars = shelf.model.path, sidecars_of(shelf.model.manifest)
-    sizes = {name: (path / name).stat().st_size for name in (*COMPANIONS, QSPEC_FILE) if (path / name).is_file()}
+    sizes = {name: (path / name).stat().st_size for name in (*METADATA_FILES, QSPEC_FILE) if (path / name).is_file()}
     files = {name: size for name, size in sizes.items() if size <= COMPANION_CAP_BYTES}
     name, _, dtype = shelf.model.name.partition("@")
     return ShareOffer(

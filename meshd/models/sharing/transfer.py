@@ -88,7 +88,7 @@ class _Batch:
 class Transfer:
     """A single-use transfer of the files of the model with digest ``base``.
 
-    ``on_liar`` is called for a node that sent corrupt data. ``has_hiccup`` returns whether a node is unreachable but
+    ``on_liar`` is called for a node that sent corrupt data. ``has_outage`` returns whether a node is unreachable but
     expected to reconnect.
     """
 
@@ -101,14 +101,14 @@ class Transfer:
         *,
         progress: Callable[[float], None],
         on_liar: Callable[[NodeId, str], None],
-        has_hiccup: Callable[[NodeId], bool] = lambda _node: False,
+        has_outage: Callable[[NodeId], bool] = lambda _node: False,
     ) -> None:
         self._shard = shard
         self._base = base
         self._links = links
         self._progress = progress
         self._on_liar = on_liar
-        self._has_brief_outage = has_hiccup
+        self._has_brief_outage = has_outage
         self._items = [_Item(w.name, w.size_bytes, w.have_bytes, {""} if w.have_bytes else set()) for w in wanted]
         self._total = sum(item.size_bytes for item in self._items) or 1
         self._have_bytes = sum(item.have_bytes for item in self._items)

@@ -74,11 +74,11 @@ def experts_in(spec: ModelSpec, metadata: Mapping[str, Any], shapes: Mapping[str
             sizes[int(found[1])].append(math.prod(shape))
     if not any(sizes):
         return None
-    shares = tuple(_used_share(metadata, layer) for layer in range(spec.num_layers))
+    shares = tuple(_active_expert_fraction(metadata, layer) for layer in range(spec.num_layers))
     return Experts(tuple(map(tuple, sizes)), shares)
 
 
-def _used_share(metadata: Mapping[str, Any], layer: int) -> float:
+def _active_expert_fraction(metadata: Mapping[str, Any], layer: int) -> float:
     """Return the fraction of a layer's experts that a token activates, or 1 if the metadata does not say."""
     name = metadata["general.architecture"]
     count = metadata.get(f"{name}.expert_count")

@@ -180,7 +180,7 @@ def recurrent_sessions(kv_bytes: int, state_bytes: int) -> int:
     return min(max(kv_bytes // 4 // state_bytes, fewest), most)
 
 
-def beside_states(kv_bytes: int, taken_bytes: int) -> int:
+def kv_bytes_after_states(kv_bytes: int, taken_bytes: int) -> int:
     """Return how much of the KV cache budget remains after the recurrent states take ``taken_bytes``.
 
     The result is at least a quarter of the budget. If the states leave less than that, the engine exceeds the budget
@@ -198,7 +198,7 @@ def states_bytes(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
 def tokens_held(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
     """Return the longest session, in tokens, that fits in ``kv_bytes``. It may exceed the model's context length."""
     if spec.dtype in GGUF:
-        left_bytes = beside_states(kv_bytes, states_bytes(spec, layers, kv_bytes))
+        left_bytes = kv_bytes_after_states(kv_bytes, states_bytes(spec, layers, kv_bytes))
         return max(0, token_cost(spec, layers).cells_in(left_bytes) - RESERVED_CELLS)
     tokens = max(0, kv_bytes) // token_bytes(spec, layers)
     return tokens - tokens % _BUFFER_ALIGNMENT if spec.dtype in SAFETENSORS else tokens

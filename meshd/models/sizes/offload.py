@@ -200,7 +200,7 @@ def shares_of(
     return tuple(rows)
 
 
-def undivided_shares(gpu: str, spec: ModelSpec, held: LayerRange) -> tuple[DeviceShare, ...]:
+def single_device_placement(gpu: str, spec: ModelSpec, held: LayerRange) -> tuple[DeviceShare, ...]:
     """Return the placement rows for layers that are all on one GPU, or all in RAM if ``gpu`` is ""."""
     whole = DeviceShare(gpu or PROCESSOR, -(-spec.weight_bytes(held) // MB), f"layers {held}")
     return (whole, DeviceShare(PROCESSOR, 0, _NOTHING)) if gpu else (whole,)

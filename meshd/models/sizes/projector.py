@@ -18,10 +18,10 @@ def with_projector(manifest: Manifest) -> ModelSpec:
     spec, record = manifest.spec, manifest.projector
     if record is None:
         return spec
-    first = spec.layer_bytes[0] + record.size_bytes + PROCESS_BYTES + picture_cache_bytes(spec)
+    first = spec.layer_bytes[0] + record.size_bytes + PROCESS_BYTES + image_cache_bytes(spec)
     return replace(spec, layer_bytes=(first, *spec.layer_bytes[1:]))
 
 
-def picture_cache_bytes(spec: ModelSpec) -> int:
+def image_cache_bytes(spec: ModelSpec) -> int:
     """Return the image cache's size in bytes: a long conversation's embeddings, plus the pixels of one raw image."""
     return 4 * spec.hidden_size * min(spec.context, _CACHED_ROWS) + 16 * MB

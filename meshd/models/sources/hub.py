@@ -21,10 +21,10 @@ from meshd.models.download.huggingface.hub_tensors import (
     HubGguf,
     fetch_layers,
     fetch_tensors,
-    find_places,
+    locate_tensors,
     open_hub_files,
     open_hub_gguf,
-    read_places,
+    read_tensor_ranges,
 )
 from meshd.models.download.updates import unchecked_warning
 from meshd.models.dtypes import SAFETENSORS
@@ -37,14 +37,14 @@ from meshd.models.gguf.keep import lay_out
 from meshd.models.gguf.reader import Gguf, open_gguf
 from meshd.models.gguf.survey import survey_gguf
 from meshd.models.quantize.embedders import is_embedder_checkpoint
-from meshd.models.quantize.mixtures import MIXTURES
+from meshd.models.quantize.mixtures import QUANTISATION_SCHEMES
 from meshd.models.quantize.writer import Quantizer
 from meshd.models.sources.gguf_file import refuse_unusable
 from meshd.models.sources.paths import is_url
 from meshd.models.sources.source import FilesBeside, Filled, PullContext, SelectTensors, Settle, Source, tensor_changed
 from meshd.models.sources.steps import as_embedder, fill_quantised, index_weights, link_all, link_file, read_quantised
 from meshd.models.spread.download import KeeperRoom, SpreadDownload
-from meshd.models.storage.shard import IncomingShard, companions_of, shard_key
+from meshd.models.storage.shard import IncomingShard, read_metadata_files, shard_key
 from meshd.models.storage.store import LocalModel, ModelStore, StoredModel
 from meshd.vocabulary import LayerRange, is_model_name
 
@@ -118,7 +118,7 @@ class HubSource(Source):
 
     def obtainable(self, context: PullContext) -> Source:
         """Return this source, or one that quantises the original checkpoint if a catalog model's GGUF is unavailable."""
-        if not (self.fallback and self.quantised and self.tag in MIXTURES) or context.store.find(self.name):
+        if not (self.fallback and self.quantised and self.tag in QUANTISATION_SCHEMES) or context.store.find(self.name):
             return self
         name = f"{self.fallback}:{self.tag}"
         if context.store.find(name) is None:
@@ -192,7 +192,7 @@ class HubSource(Source):
     def _with_mixture(self) -> Source:
         """Return the source, set to be converted locally if it is an embedding model or has no published GGUF."""
         mixture = self.tag.upper()
-        can_be_made = self.quantised and mixture in MIXTURES
+        can_be_made = self.quantised and mixture in QUANTISATION_SCHEMES
         if can_be_made and not self._repository.gguf_models() and self._repository.describe("config.json"):
             return replace(self, name=f"{self.name.partition(':')[0]}:{mixture}", tag="", mixture=mixture)
         return as_embedder(self)
@@ -249,7 +249,7 @@ class HubSource(Source):
         try:
             manifest = read_capped(held.path / MANIFEST_FILE, JSON_CAP_BYTES)
             with context.store.downloads.running(shard_key(held.manifest.spec.digest), held.name):
-                shard = IncomingShard(context.store, held.manifest.spec.digest, manifest, companions_of(held))
+                shard = IncomingShard(context.store, held.manifest.spec.digest, manifest, read_metadata_files(held))
                 if shard.wanted(wanted):
                     self._fetch_layers(shard, wanted, context)
                     return shard.install(held.name, wanted, context.report)
@@ -265,7 +265,7 @@ class HubSource(Source):
             if mixture := self._with_mixture().mixture:
                 Quantizer(repository, mixture, scratch).complete(shard, layers, context.report)
             else:
-                fetch_layers(repository, shard, layers, find_places(repository, self.tag, scratch), context.report)
+                fetch_layers(repository, shard, layers, locate_tensors(repository, self.tag, scratch), context.report)
 
     # --- making a new model -------------------------------------------------------------------------------------------
 
@@ -352,12 +352,12 @@ class HubSource(Source):
             if made.mixture:
                 yield from read_quantised(made, sizes, context.store)
                 return
-            places = find_places(repository, self.tag, scratch)
+            places = locate_tensors(repository, self.tag, scratch)
         for name, size in sizes.items():
             if name not in places or places[name].end - places[name].start != size:
                 raise tensor_changed(self, name)
         wanted = sorted((places[name] for name in sizes), key=lambda place: (place.file.name, place.start))
-        yield from ((place.name, piece) for place, piece in read_places(repository, wanted))
+        yield from ((place.name, piece) for place, piece in read_tensor_ranges(repository, wanted))
 
     def still_has(self, manifest: Manifest, endpoint: str | None) -> bool:
         with tempfile.TemporaryDirectory() as scratch:  # The store's own disk may be full.
@@ -390,7 +390,7 @@ def _keepers_for(download: ScatteredDownload, context: PullContext) -> KeeperRoo
             raise
         if len(context.keepers.nodes()) < 2:
             raise StoreFull(f"{error.message}; in a room that runs, the devices' disks add up") from None
-        context.store.require_space(download.lacking_beside_layers_bytes)
+        context.store.require_space(download.missing_non_tensor_bytes)
         return context.keepers
     return None
 

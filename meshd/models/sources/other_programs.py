@@ -63,7 +63,7 @@ def is_complete(found: FoundModel, endpoint: str | None) -> bool:
         return True
 
 
-def refuse_worse(found: FoundModel, *, has_template: bool) -> None:
+def reject_degraded_import(found: FoundModel, *, has_template: bool) -> None:
     """Raise ModelRefused if a model imported from Ollama would give degraded output in meshd.
 
     That is the case if the GGUF relies on Ollama's load-time patches, or if it has a catalog name but lacks a chat
@@ -83,7 +83,7 @@ def refuse_worse(found: FoundModel, *, has_template: bool) -> None:
         raise ModelRefused("its GGUF has no chat template")
 
 
-def take_preset(found: FoundModel, model: StoredModel, store: ModelStore, warn: Callable[[str], None]) -> None:
+def import_preset(found: FoundModel, model: StoredModel, store: ModelStore, warn: Callable[[str], None]) -> None:
     """Save an Ollama model's Modelfile settings as the imported model's preset, and warn about unsupported settings."""
     if found.ollama is None:
         return
@@ -101,7 +101,7 @@ def take_preset(found: FoundModel, model: StoredModel, store: ModelStore, warn: 
         warn(f"left out of Ollama's {found.name}: {'; '.join(left_out)}")
 
 
-def warn_of_dialect(model: StoredModel, warn: Callable[[str], None]) -> None:
+def warn_if_ollama_format(model: StoredModel, warn: Callable[[str], None]) -> None:
     """Warn if a stored model uses Ollama's non-standard GGUF format, which earlier versions accepted."""
     try:
         stored = read_json(model.path / "config.json")[SECTION]["metadata"]

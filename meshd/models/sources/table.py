@@ -18,7 +18,7 @@ from meshd.models.dtypes import GGUF
 from meshd.models.formats.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_capped
 from meshd.models.formats.manifest import Manifest
 from meshd.models.names import without_host
-from meshd.models.quantize.mixtures import mixture_named
+from meshd.models.quantize.mixtures import parse_quantisation
 from meshd.models.sources.folder import FolderSource
 from meshd.models.sources.gguf_file import GgufFileSource
 from meshd.models.sources.hub import HubSource
@@ -65,7 +65,7 @@ def recognise(given: str, *, quantised: bool = False, known: Collection[str] = (
 def to_quantize(given: str, mixture: str, known: Collection[str] = ()) -> Source:
     """Return a source that quantises the checkpoint ``given`` to the scheme ``mixture``."""
     source = recognise(given, known=known)
-    mixture = mixture_named(mixture)
+    mixture = parse_quantisation(mixture)
     if source.is_gguf:
         raise UsageError(f"{given[:200]!r} is a GGUF already: --quantize takes a checkpoint of safetensors")
     name = source.name if source.local else source.place
@@ -74,8 +74,8 @@ def to_quantize(given: str, mixture: str, known: Collection[str] = ()) -> Source
 
 def remember_source(folder: Path, source: Source) -> None:
     """Record a model's source in its folder before installation, so that its tensors can be repaired later."""
-    said = {"kind": source.KIND, "place": source.place, "tag": source.tag, "mixture": source.mixture}
-    (folder / SOURCE_FILE).write_text(json.dumps(said))
+    document = {"kind": source.KIND, "place": source.place, "tag": source.tag, "mixture": source.mixture}
+    (folder / SOURCE_FILE).write_text(json.dumps(document))
 
 
 def remembered_source(folder: Path) -> Source | None:
@@ -85,10 +85,10 @@ def remembered_source(folder: Path) -> Source | None:
     """
     if not (folder / SOURCE_FILE).is_file():
         return None
-    said = parse_json_untrusted(read_capped(folder / SOURCE_FILE, JSON_CAP_BYTES), SOURCE_FILE)
+    document = parse_json_untrusted(read_capped(folder / SOURCE_FILE, JSON_CAP_BYTES), SOURCE_FILE)
     for kind in SOURCES:
-        if said["kind"] == kind.KIND:
-            return kind("", said["place"], tag=said["tag"], mixture=said.get("mixture", ""))
+        if document["kind"] == kind.KIND:
+            return kind("", document["place"], tag=document["tag"], mixture=document.get("mixture", ""))
     return None  # A newer meshd version used a source type that this one does not know.
 
 

@@ -221,7 +221,7 @@ class SpreadDownload:
         small_bytes = sum(path.stat().st_size for path in self._folder.iterdir() if path.name in SMALL_FILES)
         reserved_bytes = _COPIES * (small_bytes + qspec_bytes(spec))
         if node == next(iter(self._names)):
-            reserved_bytes += self._source.lacking_beside_layers_bytes
+            reserved_bytes += self._source.missing_non_tensor_bytes
         layers = (LayerRange(layer, layer + 1) for layer in range(spec.num_layers))
         begun = [sum(state.sizes.get(file, 0) for file in files_of(self._anatomy, each)) for each in layers]
         return Keeper(node, state.capacity_mb, state.site, max(state.free_bytes - reserved_bytes, 0), begun)

@@ -15,7 +15,7 @@ from meshd.errors import BadFrame
 from meshd.models.formats.checkpoint import FILES_CAP, INDEX_FILE, QSPEC_FILE
 from meshd.models.formats.manifest import MANIFEST_FILE
 from meshd.models.storage.own_files import LAYER_FILE
-from meshd.models.storage.shard import COMPANIONS
+from meshd.models.storage.shard import METADATA_FILES
 from meshd.vocabulary import LayerRange, is_model_name, stored_name
 
 # A pull sends these messages to this HTTP path on its local node.
@@ -24,7 +24,7 @@ ROUTE: Final = "/admin/keep"
 PIECE_BYTES: Final = 4 << 20
 MESSAGE_CAP_BYTES: Final = PIECE_BYTES + (64 << 10)
 # Each node receives these metadata files of the model in addition to its layers.
-SMALL_FILES: Final = (*COMPANIONS, QSPEC_FILE, INDEX_FILE, MANIFEST_FILE)
+SMALL_FILES: Final = (*METADATA_FILES, QSPEC_FILE, INDEX_FILE, MANIFEST_FILE)
 
 _QSPEC_TEMPORARY_PATTERN: Final = rf"\.{re.escape(QSPEC_FILE)}\.(new|new\.notes|[0-9]{{1,6}})"
 # This matches every file name that a request may use.

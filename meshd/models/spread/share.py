@@ -22,7 +22,7 @@ from meshd.models.formats.spec import open_folder
 from meshd.models.storage import backup, downloads
 from meshd.models.storage.layer_files import files_of
 from meshd.models.storage.own_files import LAYER_FILE
-from meshd.models.storage.shard import COMPANIONS, IncomingShard, free_name, shard_key
+from meshd.models.storage.shard import METADATA_FILES, IncomingShard, free_name, shard_key
 from meshd.models.storage.store import ModelStore
 from meshd.system.deletion import delete_own, entries
 from meshd.vocabulary import LayerRange
@@ -87,7 +87,7 @@ class KeptShare:
             if not (folder / MANIFEST_FILE).is_file() and self._store.by_digest(digest) is not None:
                 return  # This is a repeated request, and the model is already installed.
             manifest = read_capped(folder / MANIFEST_FILE, JSON_CAP_BYTES)
-            companions = {name: (folder / name).read_bytes() for name in COMPANIONS if (folder / name).is_file()}
+            companions = {name: (folder / name).read_bytes() for name in METADATA_FILES if (folder / name).is_file()}
             with self._store.downloads.running(shard_key(digest), self._name):
                 shard = IncomingShard(self._store, digest, manifest, companions)
                 stored = shard.install(free_name(self._store, self._name, digest), None, qspec=folder / QSPEC_FILE)

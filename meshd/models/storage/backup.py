@@ -197,11 +197,11 @@ def _open(folder: Path) -> _Backup | None:
     total.update(packed)
     if stated != f"{total.hexdigest()}\n".encode():
         return None
-    said = json.loads(table)
+    document = json.loads(table)
     # The user's own files are ignored. Earlier versions backed them up too, and so reverted any edits.
-    own = own_names(folder, [*said["files"], *said["sizes"]])
-    files = {name: sha256 for name, sha256 in said["files"].items() if name in own}
-    sizes = {name: size for name, size in said["sizes"].items() if name in own}
+    own = own_names(folder, [*document["files"], *document["sizes"]])
+    files = {name: sha256 for name, sha256 in document["files"].items() if name in own}
+    sizes = {name: size for name, size in document["sizes"].items() if name in own}
     return _Backup(_Table(files, sizes), zipfile.ZipFile(io.BytesIO(packed)))
 
 
@@ -211,17 +211,17 @@ def _wrong(folder: Path, backup: _Backup, lost_weights: bool, qspec: bool) -> li
     for name in (*backup.table.files, *backup.table.sizes):
         if name == QSPEC_FILE and not qspec:
             continue
-        path, sound = folder / name, False
+        path, valid = folder / name, False
         if not path.is_file():
-            sound = name == QSPEC_FILE or (name in backup.table.sizes and not lost_weights)
+            valid = name == QSPEC_FILE or (name in backup.table.sizes and not lost_weights)
         elif name in backup.table.files:
             with suppress_corruption_errors():
-                sound = file_sha256(path) == backup.table.files[name]
+                valid = file_sha256(path) == backup.table.files[name]
         elif path.stat().st_size == backup.table.sizes[name]:
             header = backup.archive.read(name)
             with suppress_corruption_errors():
-                sound = _beginning(path, len(header)) == header
-        if not sound:
+                valid = _beginning(path, len(header)) == header
+        if not valid:
             wrong.append(name)
     return wrong
 

@@ -70,10 +70,10 @@ def repair_checksums(folder: Path, totals: Iterable[Sha256WithChecksum], sha256s
     """
     path = folder / CHECKSUMS_FILE
     noted = {sha256: checksum for sha256, checksum in read_checksums(folder).items() if sha256 in sha256s}
-    sound = _lines(noted | _found_in(totals, sha256s))
-    is_damaged = path.is_file() and not {b"", *sound.split(b"\n")}.issuperset(path.read_bytes().split(b"\n"))
+    valid = _lines(noted | _found_in(totals, sha256s))
+    is_damaged = path.is_file() and not {b"", *valid.split(b"\n")}.issuperset(path.read_bytes().split(b"\n"))
     if is_damaged:
-        path.write_bytes(sound)
+        path.write_bytes(valid)
     return is_damaged
 
 

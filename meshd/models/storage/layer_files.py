@@ -15,7 +15,7 @@ from meshd.models.eviction.gate import LayerFile
 from meshd.models.files import disk_errors, usable_bytes
 from meshd.models.formats.spec import TensorGroups, open_folder
 from meshd.models.storage.own_files import LAYER_FILE
-from meshd.models.storage.shard import COMPANIONS, shard_key
+from meshd.models.storage.shard import METADATA_FILES, shard_key
 from meshd.models.storage.store import ModelStore
 from meshd.status.coverage import missing
 from meshd.system.deletion import entries, is_real_file, size_of
@@ -84,7 +84,7 @@ def files_of_all(folder: Path, ranges: Iterable[LayerRange]) -> set[str]:
 
 def _free_bytes(folder: Path) -> int:
     """Return the disk space available for a model's weights, less the copy of its config and tokenizer that a fetch makes."""
-    return max(usable_bytes(folder) - size_of(folder / name for name in COMPANIONS) - _HEADERS_BYTES, 0)
+    return max(usable_bytes(folder) - size_of(folder / name for name in METADATA_FILES) - _HEADERS_BYTES, 0)
 
 
 def _incoming(folder: Path) -> list[Path]:

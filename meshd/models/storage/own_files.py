@@ -207,7 +207,7 @@ def make_temporary(root: Path, kind: str) -> Path:
     return folder
 
 
-def maker_of(path: Path) -> int | None:
+def creator_pid(path: Path) -> int | None:
     """Return the PID that created a temporary folder, or None if ``path`` is not one.
 
     Folders from earlier versions are recognised only if they contain a manifest.
@@ -221,7 +221,7 @@ def maker_of(path: Path) -> int | None:
 
 def is_abandoned(path: Path) -> bool:
     """Return whether ``path`` is a temporary folder whose process has exited."""
-    maker = maker_of(path)
+    maker = creator_pid(path)
     return maker is not None and not is_in_use(path, maker)
 
 

@@ -73,8 +73,13 @@ def read(folder: Path) -> list[RepairEvent]:
     with contextlib.suppress(OSError):
         for line in (folder / LOG_FILE).read_bytes().splitlines():
             with contextlib.suppress(ValueError, KeyError, TypeError):
-                said = json.loads(line)
+                document = json.loads(line)
                 entries.append(
-                    RepairEvent(float(said["t"]), said["outcome"], tuple(map(str, said["names"])), said["detail"])
+                    RepairEvent(
+                        float(document["t"]),
+                        document["outcome"],
+                        tuple(map(str, document["names"])),
+                        document["detail"],
+                    )
                 )
     return entries

@@ -58,7 +58,7 @@ from meshd.system.deletion import size_of
 from meshd.system.open_files import OpenFiles
 from meshd.vocabulary import LayerRange
 
-COMPANIONS: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES)
+METADATA_FILES: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES)
 """The config and tokenizer files, which are transferred whole along with the manifest.
 
 The file of reference outputs (qspec) is too large to be handled in the same way.
@@ -122,10 +122,10 @@ class _RunningHashes:
         A tensor resumed from an earlier transfer is read back from disk.
         """
         total = self._running.pop(tensor.name, None) or self._read(tensor)
-        is_sound = total.hexdigest() == sha256
-        if is_sound:
+        is_valid = total.hexdigest() == sha256
+        if is_valid:
             total.save(self._folder)
-        return is_sound
+        return is_valid
 
     def _read(self, tensor: TensorInfo) -> Sha256WithChecksum:
         total = Sha256WithChecksum()
@@ -146,7 +146,7 @@ class IncomingShard:
         self._anatomy = group_tensors(self.manifest.tensors, self.manifest.spec.num_layers, self.manifest.spec.tied)
         self._tensors, self._headers = _plan_files(self.manifest, self._anatomy)
         self._have = self._read_notes()
-        self._unnoted_bytes = 0
+        self._unsaved_progress_bytes = 0
         self._changing = threading.RLock()  # This lock protects the progress and the open files.
         self._hashing = _RunningHashes(self._folder)
         self._files = OpenFiles()
@@ -191,7 +191,7 @@ class IncomingShard:
         with self._changing, disk_errors(self._store.root):
             self._files.write(self._made(tensor.file), tensor.start + offset, data)
             self._have[name] = offset + len(data)
-            self._unnoted_bytes += len(data)
+            self._unsaved_progress_bytes += len(data)
             self._hashing.add(tensor, offset, data)
             if self._have[name] < tensor.size_bytes:
                 self._note(_SAVE_PROGRESS_BYTES)
@@ -265,7 +265,7 @@ class IncomingShard:
         with self._store.new_folder() as folder:
             for file in files:
                 (self._folder / file).replace(folder / file)
-            for companion in (*COMPANIONS, MANIFEST_FILE):
+            for companion in (*METADATA_FILES, MANIFEST_FILE):
                 if (self._folder / companion).is_file():
                     shutil.copyfile(self._folder / companion, folder / companion)
             if qspec is not None:
@@ -281,7 +281,7 @@ class IncomingShard:
         self._forget(files)
         return model
 
-    def restore_companions(self, folder: Path) -> list[str]:
+    def restore_metadata_files(self, folder: Path) -> list[str]:
         """Replace the installed config and tokenizer files that differ from the received ones, and return their names."""
         names = []
         with disk_errors(self._store.root), backup.changing(folder):
@@ -373,9 +373,9 @@ class IncomingShard:
 
     def _write_companions(self, manifest_text: bytes, companions: Mapping[str, bytes]) -> None:
         for name, content in companions.items():
-            if name not in COMPANIONS or len(content) > COMPANION_CAP_BYTES:
+            if name not in METADATA_FILES or len(content) > COMPANION_CAP_BYTES:
                 raise ModelRefused(f"{name[:200]!r} is not part of a model, or too large")
-        for name in COMPANIONS:
+        for name in METADATA_FILES:
             if name in companions:
                 _replace(self._folder / name, companions[name])
             else:
@@ -403,9 +403,9 @@ class IncomingShard:
         }
 
     def _note(self, at_least_bytes: int) -> None:
-        if self._unnoted_bytes >= at_least_bytes:
+        if self._unsaved_progress_bytes >= at_least_bytes:
             _replace(self._folder / _PROGRESS_FILE, json.dumps(self._have).encode())
-            self._unnoted_bytes = 0
+            self._unsaved_progress_bytes = 0
 
     def _forget(self, files: Iterable[str]) -> None:
         """Discard the saved progress of ``files``, and of any other files that are now in the store."""
@@ -470,10 +470,10 @@ def read_part(folder: Path, tensor: TensorInfo, offset: int, length: int) -> byt
         return file.read(max(0, min(length, tensor.size_bytes - offset)))
 
 
-def companions_of(model: StoredModel) -> dict[str, bytes]:
+def read_metadata_files(model: StoredModel) -> dict[str, bytes]:
     """Return the contents of a model's config and tokenizer files, which are transferred whole."""
     with disk_errors(model.path.parent):
-        return {name: (model.path / name).read_bytes() for name in COMPANIONS if (model.path / name).is_file()}
+        return {name: (model.path / name).read_bytes() for name in METADATA_FILES if (model.path / name).is_file()}
 
 
 def _checked_manifest(text: bytes, digest: str) -> Manifest:

@@ -39,7 +39,7 @@ from meshd.models.download.carry_over import carry_over
 from meshd.models.dtypes import GGUF, SAFETENSORS
 from meshd.models.files import MIN_FREE_BYTES, FileLock, disk_errors
 from meshd.models.formats.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
-from meshd.models.formats.forms import keep_form, take_form
+from meshd.models.formats.forms import preserve_shardability, take_form
 from meshd.models.formats.manifest import MANIFEST_FILE, Manifest, SidecarRecord, as_dtype, read_manifest
 from meshd.models.formats.qspec import TEMPORARY_QSPEC_FILE
 from meshd.models.formats.spec import ModelFolder, open_folder, with_session_memory
@@ -493,7 +493,7 @@ class ModelStore:
         """
         set_aside_as = fallback_name(name, target.name.removeprefix("m-"))
         sharing = [each for each, its in self._registry.read().items() if its == target.name and each != set_aside_as]
-        if keep_form(target, folder) and not read_manifest(folder).divided:
+        if preserve_shardability(target, folder) and not read_manifest(folder).divided:
             warn(f"{name} stays whole, as an earlier version has stored it: to shard it, delete it and pull it again")
         for part in carry_over(target, folder, adds_a_name=bool(sharing) and name not in sharing):
             warn(f"{name} has the weights of {sharing[0]}, so it gets its {part} too, and not its own")
@@ -615,7 +615,7 @@ class ModelStore:
         processes that have exited.
         """
         with disk_errors(self.root):
-            is_new = not self.folder.exists() and not any(map(own_files.maker_of, self.root.glob("new-*")))
+            is_new = not self.folder.exists() and not any(map(own_files.creator_pid, self.root.glob("new-*")))
             # A new store is not created here, because its folder may be the mount point of a disk that is not mounted
             # yet.
             if is_new and not self.folder.is_on_a_disk_of_its_own():
@@ -631,7 +631,7 @@ class ModelStore:
             self._discard([self._registry.draft])
             self.downloads.sweep()
 
-    def name_strays(self) -> None:
+    def register_unlisted_folders(self) -> None:
         """Register the model folders that are missing from the registry, without a full cleanup (`sweep`).
 
         If there are none, nothing is written.
@@ -664,7 +664,7 @@ class ModelStore:
 
         ``used`` is the set of registered folders. If it is None, all models are kept, since any may be in use.
         """
-        if entry.name.startswith("old-") and own_files.maker_of(entry) is not None:
+        if entry.name.startswith("old-") and own_files.creator_pid(entry) is not None:
             # An old-* folder is only used under the registry lock. This process now holds that lock, so the folder's
             # creator has exited, even if its PID was reused.
             self._put_back(entry, used)

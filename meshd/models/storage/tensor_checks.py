@@ -59,7 +59,7 @@ class TensorChecks:
         piece_bytes = max(1, _PIECE_BYTES // row_bytes) * row_bytes
         return self.passing(tensor, read(self._folder / tensor.file, tensor.start, tensor.size_bytes, piece_bytes))
 
-    def is_sound(self, tensor: TensorInfo, read: ReadPieces) -> bool:
+    def is_valid(self, tensor: TensorInfo, read: ReadPieces) -> bool:
         """Read a tensor, and return whether it matches the manifest."""
         try:
             for _ in self.read(tensor, read):
@@ -104,10 +104,10 @@ class _QuickSha256:
 
     def hexdigest(self) -> str:
         if isinstance(self._total, Sha256WithChecksum):
-            is_sound = self._learn(self._total)
+            is_valid = self._learn(self._total)
         else:
-            is_sound = self._has_known_checksum() or (self._renew_checksum() and self._has_known_checksum())
-        return self._sha256 if is_sound else ""
+            is_valid = self._has_known_checksum() or (self._renew_checksum() and self._has_known_checksum())
+        return self._sha256 if is_valid else ""
 
     def _has_known_checksum(self) -> bool:
         return self._total.hexdigest() == self._checksums[self._sha256]
@@ -120,8 +120,8 @@ class _QuickSha256:
 
     def _learn(self, found: Sha256WithChecksum) -> bool:
         """Return whether ``found`` matches the manifest's SHA-256, and save its checksum if so."""
-        is_sound = found.hexdigest() == self._sha256
-        if is_sound and self._checksums.get(self._sha256) != found.checksum.hexdigest():
+        is_valid = found.hexdigest() == self._sha256
+        if is_valid and self._checksums.get(self._sha256) != found.checksum.hexdigest():
             self._checksums[self._sha256] = found.checksum.hexdigest()
             found.save(self._folder)
-        return is_sound
+        return is_valid

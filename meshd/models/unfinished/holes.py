@@ -89,13 +89,13 @@ class HoleSearch:
             is_hole = _is_torn(tensor, at, data)
         elif at == 0 or self._blank_bytes.get(tensor.name) == at:
             self._blank_bytes[tensor.name] = at + len(data)
-            is_hole = at + len(data) == tensor.size_bytes and self._is_one_blank_too_many(tensor)
+            is_hole = at + len(data) == tensor.size_bytes and self._is_invalid_zero_tensor(tensor)
         else:
             is_hole = False
         if is_hole:
             self.found.append(tensor.name)
 
-    def _is_one_blank_too_many(self, tensor: NamedTensor) -> bool:
+    def _is_invalid_zero_tensor(self, tensor: NamedTensor) -> bool:
         """Record an all-zero tensor, and return whether that is impossible in a valid model."""
         layer = _LAYER.match(tensor.name)
         if layer is None:

@@ -32,7 +32,7 @@ from meshd.vocabulary import Endpoint
 RENEWAL_S: Final = 30 * 86400
 _MAX_CACHED_CERTIFICATES: Final = 32
 # This code already existed on this date, so an earlier system time must be wrong.
-_KNOWN_PAST: Final = datetime.datetime(2026, 12, 1, tzinfo=datetime.UTC)
+_EARLIEST_PLAUSIBLE_DATE: Final = datetime.datetime(2026, 12, 1, tzinfo=datetime.UTC)
 # The node warns if its clock is behind by more than this. If the clock were another `RENEWAL_S` behind, clients could
 # see the certificates that it issues as expired.
 _MAX_CLOCK_LAG_S: Final = https_authority.LEAF_DAYS * 86400 - 3 * RENEWAL_S
@@ -55,7 +55,7 @@ class RoomCertificates:
         self._mesh_key = mesh_key
         self._directory = directory
         self._unpermitted = {name for name in self._names if not self.covers(name)}
-        self._known_past_s = _KNOWN_PAST.timestamp()
+        self._known_past_s = _EARLIEST_PLAUSIBLE_DATE.timestamp()
         for file in (Path(__file__), config.mesh_key_path):
             with suppress(OSError):  # A node has no mesh key before its first invite.
                 self._known_past_s = max(self._known_past_s, file.stat().st_mtime)

@@ -83,8 +83,8 @@ class HttpsService:
         former = self._mesh_id
         self._mesh_id = ring.mesh_id() if (ring := self._ring()) else ""
         if isinstance(self._source, RoomCertificates) and former != self._mesh_id:
-            cure = f'on phones, replace "meshd room {former}" by what `meshd key show --ca` prints'
-            self._log.emit("tls", level="warning", text=f"the room has a new certificate authority: {cure}")
+            remedy = f'on phones, replace "meshd room {former}" by what `meshd key show --ca` prints'
+            self._log.emit("tls", level="warning", text=f"the room has a new certificate authority: {remedy}")
 
     def with_own_names(self, guards: Guards) -> Guards:
         """Return guards that also accept the host names in the certificate file."""

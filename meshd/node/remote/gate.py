@@ -117,7 +117,7 @@ class RemoteGate:
         """Return whether to accept a member's datagram. If this node dialled that member, the datagram is treated as a reply."""
         if self._excluded is None:
             return True
-        way = self._links.last_way(sender)
+        way = self._links.last_path(sender)
         return not self._refuses(sender, source.host, is_inbound=way is None or way.dialled is None)
 
     def may_send_to(self, target: Endpoint) -> bool:

@@ -35,7 +35,7 @@ _REMOVE_TIMEOUT_S: Final = 5.0
 _DNS_TIMEOUT_S: Final = 3.0
 # The time of the last inbound connection (`last_reached`) is updated at most this often, because each update is saved
 # and gossiped.
-_REACHED_STEP_S: Final = 60
+_LAST_REACHED_UPDATE_INTERVAL_S: Final = 60
 
 
 class RemoteService:
@@ -99,7 +99,7 @@ class RemoteService:
             return
         is_hairpin = host == (self._choice.mapped or self.outside).host
         now = int(time.time())
-        if is_routable(host) and not is_hairpin and abs(now - self.last_reached) >= _REACHED_STEP_S:
+        if is_routable(host) and not is_hairpin and abs(now - self.last_reached) >= _LAST_REACHED_UPDATE_INTERVAL_S:
             self.last_reached = now
             self.changed.emit()
 

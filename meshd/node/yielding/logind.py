@@ -17,7 +17,7 @@ from jeepney import DBusAddress, HeaderFields, MatchRule, Message, message_bus, 
 from jeepney.io.trio import DBusConnection, open_dbus_connection
 
 from meshd.errors import LocalError
-from meshd.node.yielding.power import WHY_AWAKE, OnSleep
+from meshd.node.yielding.power import SLEEP_INHIBIT_REASON, OnSleep
 
 _MANAGER: Final = DBusAddress("/org/freedesktop/login1", "org.freedesktop.login1", "org.freedesktop.login1.Manager")
 _GNOME: Final = DBusAddress("/org/gnome/SessionManager", "org.gnome.SessionManager", "org.gnome.SessionManager")
@@ -45,7 +45,7 @@ class Logind:
     @contextlib.asynccontextmanager
     async def awake(self) -> AsyncIterator[None]:
         # Only "idle" is inhibited, because a "sleep" lock would also block a suspend that the user requests.
-        async with _inhibited("idle", WHY_AWAKE, "block"), _gnome_inhibited():
+        async with _inhibited("idle", SLEEP_INHIBIT_REASON, "block"), _gnome_inhibited():
             yield
 
 
@@ -62,7 +62,7 @@ async def _gnome_inhibited() -> AsyncIterator[None]:
         except LocalError:
             has_gnome = False
         if has_gnome:
-            inhibit = new_method_call(_GNOME, "Inhibit", "susu", ("meshd", 0, WHY_AWAKE, _AUTOMATIC_SUSPEND))
+            inhibit = new_method_call(_GNOME, "Inhibit", "susu", ("meshd", 0, SLEEP_INHIBIT_REASON, _AUTOMATIC_SUSPEND))
             await _call(bus, inhibit, "GNOME's session manager")
         yield
 

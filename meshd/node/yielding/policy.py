@@ -90,19 +90,19 @@ class YieldPolicy:
 
     def __init__(self, now: float) -> None:
         self._seen_at = now
-        self._processor, self._memory = _Pressure(), _Pressure()
+        self._cpu, self._memory = _Pressure(), _Pressure()
         self._least_others_bytes = math.inf
         self._own_bytes = 0  # This is the node's memory usage at the time it started yielding.
 
     @property
     def needs(self) -> tuple[OwnerNeed, ...]:
-        found = (OwnerNeed.PROCESSOR, self._processor), (OwnerNeed.MEMORY, self._memory)
+        found = (OwnerNeed.PROCESSOR, self._cpu), (OwnerNeed.MEMORY, self._memory)
         return tuple(need for need, pressure in found if pressure.on)
 
     def see(self, usage: DeviceUsage, now: float) -> None:
         step_s, self._seen_at = min(now - self._seen_at, MAX_SAMPLE_SPAN_S), now
         share = usage.others_share
-        self._processor.see(now, step_s, pressed=share >= YIELD_CPU_FRACTION, calm=share < RESUME_CPU_FRACTION)
+        self._cpu.see(now, step_s, pressed=share >= YIELD_CPU_FRACTION, calm=share < RESUME_CPU_FRACTION)
 
         # A model may fill all free memory by itself. That counts as pressure only if other programs' usage has grown.
         limit_bytes = min(LOW_MEMORY_FRACTION * usage.total_bytes, LOW_MEMORY_CAP_BYTES)

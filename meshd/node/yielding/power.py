@@ -7,7 +7,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Final, Protocol
 
 # This text is given to the operating system as the reason for preventing sleep.
-WHY_AWAKE: Final = "computing an answer"
+SLEEP_INHIBIT_REASON: Final = "computing an answer"
 
 OnSleep = Callable[[bool], Awaitable[None]]
 """This callback gets True before system sleep, which it can delay by a few seconds, and False after waking."""

@@ -78,7 +78,7 @@ def test_a_picture_is_seen_in_every_spelling(path, turn):
 
 @pytest.mark.parametrize("path", [OLLAMA, CHAT])
 def test_the_oldest_pictures_of_a_long_history_give_way(path, monkeypatch):
-    monkeypatch.setattr("meshd.api.parsing.conversation.MAX_PICTURES", 2)
+    monkeypatch.setattr("meshd.api.parsing.conversation.MAX_IMAGES", 2)
     turns = [{"role": "user", "content": "See", "images": [b64(b"p%d" % at)]} for at in range(4)]
     answer, prompt = pictures.asked(path, talk(path, *(each for turn in turns for each in (SO, turn))), seeing())
     assert "content.image" in answer.headers["x-mesh-ignored"]

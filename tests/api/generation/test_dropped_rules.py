@@ -9,7 +9,7 @@ import pytest
 
 from meshd.errors import GrammarFailed
 from meshd.inference.engine import Constraint
-from meshd.inference.text.grammar import Subgrammar, answer_grammar, dropped_rules
+from meshd.inference.text.grammar import Subgrammar, dropped_rules, response_grammar
 from meshd.inference.text.text import HashText
 from meshd.inference.text.tool_formats import HERMES
 from meshd.inference.worker.decoding.masks import Masks, byte_table, compile_grammar
@@ -31,7 +31,7 @@ def of_pydantic(kind):
 
 
 def compiled(schema):
-    return compile_grammar(answer_grammar(HERMES, {}, Subgrammar("json", json.dumps(schema), "x")))
+    return compile_grammar(response_grammar(HERMES, {}, Subgrammar("json", json.dumps(schema), "x")))
 
 
 def allows(grammar, value):

@@ -9,7 +9,7 @@ from meshd.errors import Busy
 from meshd.inference.engine import BeginCopy, Export, Opening, Restore, Run, StorePiece
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.supervisor import compute
-from meshd.inference.worker.kv.ledger import LIVE_S
+from meshd.inference.worker.kv.ledger import LIVE_CHAT_TTL_S
 from meshd.models.hash_model import KV_BYTES, HashModel
 from tests.chain.copies.rooms import WHOLE, virtual
 
@@ -61,7 +61,7 @@ async def test_one_conversation_may_fill_a_standby():
 async def test_an_old_conversation_gives_way_to_the_copy_of_a_running_answer(copy_first):
     engine = standby()
     await cached(engine, "a", 448)
-    await trio.sleep(LIVE_S)
+    await trio.sleep(LIVE_CHAT_TTL_S)
     if copy_first:
         await copy_to(engine, "c", 200)
     await cached(engine, "b", 448)
@@ -93,7 +93,7 @@ async def test_ended_copies_and_old_conversations_go_in_the_order_of_their_use(o
             await copy_to(engine, "c", 200)
             engine.end_copy("c", keep=True)
             await trio.sleep(1)
-    await trio.sleep(LIVE_S)
+    await trio.sleep(LIVE_CHAT_TTL_S)
     await cached(engine, "b", 512)
     assert await restored(engine, "c", 200) == left
 

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from meshd.chain.copies.settings import CopySettings
-from meshd.chain.copies.snapshots import REPLAY_ROWS, SnapshotSpacing
+from meshd.chain.copies.snapshots import TARGET_REPLAY_TOKENS, SnapshotSpacing
 from meshd.errors import Busy
 from meshd.inference.hash_engine import reference
 from meshd.inference.hash_engine.engine import HashEngine
@@ -86,7 +86,7 @@ async def test_a_node_that_moves_keeps_the_state_of_the_layers_that_stay():
     ],
 )
 def test_a_snapshot_sets_out_before_a_long_prompt_ends_and_finds_the_link_free(behind, unread, owed_ms, due):
-    assert SnapshotSpacing(owed_ms=owed_ms).due_in_prompt(behind, unread, 63 * MB) == due
+    assert SnapshotSpacing(owed_ms=owed_ms).is_due_in_prefill(behind, unread, 63 * MB) == due
 
 
 @pytest.mark.parametrize(("travel_rows", "period"), [(0, 12), (4, 12), (10, 30), (30, 74), (100, 200)])
@@ -105,7 +105,7 @@ def test_snapshots_bound_the_replay_on_a_fast_link_and_leave_a_slow_one_half_of_
     spacing = SnapshotSpacing(passed_rows=travel_rows)
     period = next(rows for rows in range(1000) if spacing.due(rows))
     assert travel_rows <= period / 2
-    assert period + travel_rows == max(REPLAY_ROWS, 3 * travel_rows)
+    assert period + travel_rows == max(TARGET_REPLAY_TOKENS, 3 * travel_rows)
 
 
 @pytest.mark.parametrize("travel_rows", [41, 50, 60])

@@ -8,7 +8,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.chain.drafts.draft_peers import REFUSAL_BACKOFF_S, DraftPeers, ranked_places
+from meshd.chain.drafts.draft_peers import REFUSAL_BACKOFF_S, DraftPeers, rank_draft_nodes
 from meshd.chain.drafts.drafter import ATTENTION_SINK_TOKENS, BeginLine, DraftToken, LocalDrafter, left_out
 from meshd.chain.drafts.model_drafts import DraftModel
 from meshd.chain.drafts.remote_drafter import ChangeLine, DraftInvite, Ready, serve_drafts
@@ -65,10 +65,10 @@ async def test_an_idle_node_guesses_for_a_busy_entry_from_the_second_answer_on()
     own = perfect()
     async with room_with([4], own) as room:
         assert (await room.ask(1, REQUEST)).tokens == WANT
-        assert own.has_guessed
-        own.has_guessed = False
+        assert own.has_drafted
+        own.has_drafted = False
         out = await room.ask(1, REQUEST)
-        assert (out.tokens, room.invited, own.has_guessed) == (WANT, [3, 4], False)
+        assert (out.tokens, room.invited, own.has_drafted) == (WANT, [3, 4], False)
         assert out.finished.timings.accepted_tokens > 40
         await trio.sleep(1)
         assert room.drafters[node_id(4)].engine.health().sessions == 0
@@ -90,7 +90,7 @@ async def test_the_entry_guesses_again_itself_when_that_node_fails(fault):
     own = perfect()
     async with room_with([3], own) as room:
         await room.ask(1, REQUEST)
-        own.has_guessed, far = False, room.drafters[node_id(3)]
+        own.has_drafted, far = False, room.drafters[node_id(3)]
 
         def strike(count):
             if count == 10 and fault == "dies":
@@ -103,7 +103,7 @@ async def test_the_entry_guesses_again_itself_when_that_node_fails(fault):
         tokens = 400 if fault == "freezes" else 60
         out = await room.ask(1, replace(REQUEST, max_tokens=tokens), on_token=strike)
         assert (out.tokens, out.finished.recoveries) == (reference(PROMPT, tokens, LAYERS), ())
-        assert own.has_guessed
+        assert own.has_drafted
         assert out.worst_stall_s < 0.3
 
 
@@ -127,7 +127,7 @@ async def test_places_are_ranked_by_what_a_token_would_take():
             members = dict(room.directory.members)
             members[node_id(3)] = replace(members[node_id(3)], **changes)
             directory = replace(room.directory, self_id=node_id(entry), members=members)
-            return [int(node, 16) for node in ranked_places(directory, spec(), route, {node_id(entry): own_s})]
+            return [int(node, 16) for node in rank_draft_nodes(directory, spec(), route, {node_id(entry): own_s})]
 
         assert ranked(1) == [3, 4, 2, 1]  # the first stage is the worst
         assert ranked(1, rtt_ms=40.0) == [4, 2, 1, 3]

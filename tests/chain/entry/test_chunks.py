@@ -5,14 +5,14 @@ import pytest
 from meshd.chain.entry import entry
 from meshd.chain.request import GenerationRequest
 from meshd.chain.reuse.prefix_lookup import MAX_LOOKUP_TIMEOUT_S
-from meshd.chain.steps import Attempt, gpu_chunk_rows, lone_chunk_rows, window_rows_of
+from meshd.chain.steps import Attempt, gpu_chunk_rows, single_node_chunk_tokens, window_rows_of
 from meshd.vocabulary import LayerRange
 from tests.chain.room import open_room, run
 
 
 @pytest.mark.parametrize(("block_s", "rows"), [(0.0, 64), (0.1, 256), (2.5, 128), (7.0, 64), (60.0, 64)])
 def test_a_chunk_has_more_blocks_only_where_they_end_well_within_a_steps_time(block_s, rows):
-    assert lone_chunk_rows(64, block_s) == rows
+    assert single_node_chunk_tokens(64, block_s) == rows
     assert rows == 64 or rows / 64 * block_s < MAX_LOOKUP_TIMEOUT_S / 2
 
 

@@ -13,7 +13,7 @@ from meshd.chain.entry.session import Session
 from meshd.chain.messages import LossReason, Lost, Phase, Progress, Step
 from meshd.chain.request import GenerationRequest
 from meshd.errors import StageUnavailable
-from meshd.inference.engine import UNREPEATABLE
+from meshd.inference.engine import NONDETERMINISTIC_ARITH_PREFIX
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 
 E, A1, A2, B1, B2 = (NodeId(letter * 32) for letter in "e12ab")
@@ -156,7 +156,7 @@ def test_a_hop_that_is_lost_while_others_layers_are_waited_for_is_not_asked_afte
     assert entry.sent == [(A2, 3)]
 
 
-@pytest.mark.parametrize(("arith", "exact"), [("same", True), (f"{UNREPEATABLE}same", False)])
+@pytest.mark.parametrize(("arith", "exact"), [("same", True), (f"{NONDETERMINISTIC_ARITH_PREFIX}same", False)])
 def test_a_takeover_between_equal_gpus_is_not_called_exact(arith: str, *, exact: bool) -> None:
     entry = Entry()
     entry.room.arith = lambda _hop: arith

@@ -25,7 +25,7 @@ from meshd.chain.relay.hops import (
 from meshd.chain.steps import pack_ids
 from meshd.chain.streams import OUTBOX_CAPACITY
 from meshd.inference.engine import Choice, Ran, Sampling
-from meshd.vocabulary import FIRST_SPARE, Hop, LayerRange, SessionId
+from meshd.vocabulary import FIRST_SPARE_GENERATION, Hop, LayerRange, SessionId
 from tests.chain.relay.hop_table import compute, hops, sent
 from tests.chain.steps import ENTRY, MIDDLE, SESSION, STEP, A, B, C, changed
 
@@ -110,8 +110,8 @@ def test_the_exit_confirms_repeated_rows_at_once_but_draws_again() -> None:
 def test_a_spare_stops_its_work_when_an_attempt_goes_without_it() -> None:
     table = hops()
     last = LayerRange(8, 12)
-    table.spares = {FIRST_SPARE: HeldLayers("d", last, FIRST_SPARE)}
-    on_disk = changed(STEP, route=(Hop(B, last, FIRST_SPARE),), origin=MIDDLE, prompt_len=9, emit=0)
+    table.spares = {FIRST_SPARE_GENERATION: HeldLayers("d", last, FIRST_SPARE_GENERATION)}
+    on_disk = changed(STEP, route=(Hop(B, last, FIRST_SPARE_GENERATION),), origin=MIDDLE, prompt_len=9, emit=0)
     running = compute(table.receive(on_disk, B, 0.0))
     assert table.receive(changed(on_disk, seq=2, start=3), B, 0.0) == []
     compute(table.receive(changed(STEP, attempt=2, seq=3), A, 0.1))
@@ -141,8 +141,8 @@ def test_missing_rows_are_asked_for_computed_and_kept() -> None:
 
 def test_a_spare_computes_the_last_missing_rows_in_one_run_with_their_step() -> None:
     table = HopTable(B)
-    table.spares = {FIRST_SPARE: HeldLayers("d", MIDDLE, FIRST_SPARE)}
-    route = (Hop(B, MIDDLE, FIRST_SPARE), *STEP.plan.route[1:])
+    table.spares = {FIRST_SPARE_GENERATION: HeldLayers("d", MIDDLE, FIRST_SPARE_GENERATION)}
+    route = (Hop(B, MIDDLE, FIRST_SPARE_GENERATION), *STEP.plan.route[1:])
     table.receive(changed(STEP, route=route, start=5, n=1, rows=b"x" * 16), A, 0.0)
     job = compute(table.receive(Fill(SESSION, 1, 1, MIDDLE, 0, 2, b"e" * 32), A, 0.0))
     assert table.receive(Fill(SESSION, 1, 1, MIDDLE, 2, 3, b"f" * 48), A, 0.0) == []

@@ -268,7 +268,7 @@ async def test_a_keys_conversations_are_its_own_and_end_with_it(tmp_path):
 async def test_a_deleted_models_prompts_are_erased_and_not_written_again(tmp_path):
     await cached(tmp_path)
     deleted = []
-    async with started(tmp_path, is_deleted=lambda _digest, is_rehearsal: is_rehearsal and deleted) as room:
+    async with started(tmp_path, is_deleted=lambda _digest, is_synthetic: is_synthetic and deleted) as room:
         assert files(tmp_path)
         deleted.append(True)
         await trio.sleep(3)

@@ -26,7 +26,7 @@ def _shortest_spans(monkeypatch):
 async def fetched(piece_s, *, fails_at=END, nodes="ab", snapshot_bytes=0):
     """The positions that were restored, the most that waited for that, and the slow peers."""
     info = SimpleNamespace(
-        spec=spec(), snapshot_bytes=snapshot_bytes, prompt_row_s=lambda layers: ROW_S * len(layers) / len(FRONT)
+        spec=spec(), snapshot_bytes=snapshot_bytes, prefill_s_per_token=lambda layers: ROW_S * len(layers) / len(FRONT)
     )
     restored = [0]
     waiting = []

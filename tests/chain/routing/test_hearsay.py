@@ -31,7 +31,7 @@ def speed(planner, requests, *, tokens=32):
 def entry(*reports, alpha=4.0, seed=0):
     planner = BanditPlanner(weight_alpha=alpha, seed=seed, round_robin=True)
     for number, report in enumerate(reports):
-        planner.hearsay.merge(node(100 + number), report, 0.0)
+        planner.peer_stats.merge(node(100 + number), report, 0.0)
     return planner
 
 
@@ -71,7 +71,7 @@ def test_two_honest_reporters_outvote_a_liar_of_any_weight(reports):
 def test_repeating_a_report_gains_no_votes():
     planner = entry(TRUTH, TRUTH)
     for _ in range(5):
-        planner.hearsay.merge(node(9), LIE * 3, 0.0)
+        planner.peer_stats.merge(node(9), LIE * 3, 0.0)
     assert {row["shared_by"] for row in rows(planner, ROOM, 0.0)} == {3}
     assert rows(entry(*[TRUTH] * 100), ROOM, 0.0)[0]["shared_by"] == MAX_REPORTERS
 
@@ -79,7 +79,7 @@ def test_repeating_a_report_gains_no_votes():
 def test_a_lone_liar_cannot_hide_the_best_route_for_long():
     planner = entry()
     for _ in range(MAX_UNMEASURED_REQUESTS + 20):
-        planner.hearsay.merge(node(9), LIE, 0.0)
+        planner.peer_stats.merge(node(9), LIE, 0.0)
         speed(planner, 1)
     assert believed(planner) == pytest.approx(SPEEDS)
 
@@ -92,7 +92,7 @@ def test_a_lie_ends_even_if_no_answer_is_long_enough_to_measure():
 
 def test_own_measurements_overrule_reports_and_bound_them_once_stale():
     planner, restarted = warm(), entry(LIE)
-    planner.hearsay.merge(node(9), LIE, 0.0)
+    planner.peer_stats.merge(node(9), LIE, 0.0)
     assert believed(planner) == pytest.approx(SPEEDS)
     restarted.load(planner.dump(0.0), 0.0)
     assert {round(tps / SPEEDS[lane], 6) for lane, tps in believed(restarted).items()} == {

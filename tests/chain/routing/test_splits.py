@@ -19,8 +19,8 @@ from meshd.vocabulary import CAPABILITY_VERSION, Health, Hop, LayerRange
 from tests.chain.routing.rooms import DIGEST, change, member, node, room, rows
 
 PLAIN = RequestShape(prompt_len=40, max_tokens=200, chunk_rows=128)
-GUESSED = replace(PLAIN, guessing=DraftEstimate(0.7, 0.005))
-WITH_HEAD = replace(PLAIN, guessing=DraftEstimate(0.7, head_gain=partial(expected_gain, at_exit=True)))
+GUESSED = replace(PLAIN, draft_estimate=DraftEstimate(0.7, 0.005))
+WITH_HEAD = replace(PLAIN, draft_estimate=DraftEstimate(0.7, head_gain=partial(expected_gain, at_exit=True)))
 LONG = replace(PLAIN, prompt_len=2000, max_tokens=16)
 
 
@@ -166,7 +166,7 @@ def test_a_chat_leaves_its_split_once_a_survivor_could_not_hold_both_parts():
 
 def test_the_stage_that_also_guesses_gets_fewer_layers_and_is_not_the_first():
     def cut(*drafters):
-        work = replace(PLAIN, guessing=DraftEstimate(0.8, 0.016, tuple(map(node, drafters))))
+        work = replace(PLAIN, draft_estimate=DraftEstimate(0.8, 0.016, tuple(map(node, drafters))))
         return [(int(hop.node_id, 16), len(hop.layers)) for hop in best_split(replicas(4, 4), work).hops]
 
     assert (cut(1), cut(2), cut(1, 3)) == ([(2, 17), (1, 13)], [(1, 17), (2, 13)], [(1, 15), (2, 15)])

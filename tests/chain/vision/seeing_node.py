@@ -6,7 +6,7 @@ import struct
 from dataclasses import replace
 
 from meshd.errors import CallerError
-from meshd.inference.pictures import FIRST_PICTURE_ID, Picture, PictureLayout, PictureSpan
+from meshd.inference.pictures import FIRST_IMAGE_TOKEN_ID, Picture, PictureLayout, PictureSpan
 from tests.api.rig import SPEC, Rig, client
 from tests.fakes.chain import FakeChain
 from tests.fakes.text import EOS, ByteText
@@ -55,7 +55,7 @@ def asked(path, body, rig):
         return answer, None
     request = rig.chain.requests[-1]
     rows = struct.iter_unpack("<f", request.pictures.rows(0, len(request.prompt)))
-    return answer, bytes(int(next(rows)[0]) if token >= FIRST_PICTURE_ID else token for token in request.prompt)
+    return answer, bytes(int(next(rows)[0]) if token >= FIRST_IMAGE_TOKEN_ID else token for token in request.prompt)
 
 
 def user(*parts):

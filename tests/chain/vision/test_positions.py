@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from meshd.chain.messages import Need
 from meshd.chain.relay.hop import fill_pieces
-from meshd.inference.pictures import PictureSpan, PromptPictures, Tile, cut_after, cut_before, rotary_positions
+from meshd.inference.pictures import PictureSpan, PromptImages, Tile, cut_after, cut_before, rotary_positions
 from meshd.inference.worker.scheduler import Batcher
 from meshd.vocabulary import LayerRange
 
@@ -49,7 +49,7 @@ def test_the_steps_of_a_prompt_carry_each_row_once(spans, cuts):
     )
     for start, end in pairwise(sorted({0, *cuts, END})):
         inside = (at for span in spans for at in range(max(start, span.start), min(end, span.end)))
-        assert PromptPictures(tiles).rows(start, end) == b"".join(b"%4d" % at for at in inside)
+        assert PromptImages(tiles).rows(start, end) == b"".join(b"%4d" % at for at in inside)
 
 
 def test_a_grid_takes_as_much_time_as_its_longer_side():

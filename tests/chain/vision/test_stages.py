@@ -14,7 +14,7 @@ from meshd.errors import ModelRefused
 from meshd.inference.llama_engine import stage as stage_module
 from meshd.inference.llama_engine.projector import Projector
 from meshd.inference.llama_engine.stage import LlamaStage
-from meshd.inference.pictures import Picture, place_pictures
+from meshd.inference.pictures import Picture, place_images
 from meshd.inference.text.messages import Pixels
 from meshd.inference.text.worker.encoder import Encoder
 from meshd.inference.worker.rows import embedded_untrusted
@@ -46,7 +46,7 @@ def prompt_of(folder):
     async def rows(picture):
         return picture.data
 
-    return ids, trio.run(place_pictures, ids, pictures, rows)
+    return ids, trio.run(place_images, ids, pictures, rows)
 
 
 def logits_of(folder, ids, pictures, answer, ranges=((0, 4), (4, 8))):

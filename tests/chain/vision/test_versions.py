@@ -7,10 +7,10 @@ import pytest
 from meshd.chain.request import GenerationRequest
 from meshd.chain.routing.bandit import BanditPlanner
 from meshd.errors import StageUnavailable
-from meshd.inference.pictures import PromptPictures, Tile
+from meshd.inference.pictures import PromptImages, Tile
 from tests.chain.room import in_room, node_id
 
-REQUEST = GenerationRequest(tuple(b"Look"), 40, pictures=PromptPictures((Tile(0, 0, b""),)))
+REQUEST = GenerationRequest(tuple(b"Look"), 40, pictures=PromptImages((Tile(0, 0, b""),)))
 
 
 def test_neither_a_route_nor_a_recovery_leads_through_them():

@@ -119,7 +119,7 @@ def test_the_gate_follows_the_noise_of_the_range(tmp_path, stage, expected):
 @pytest.mark.parametrize("architecture", ["gemma3", "gpt-oss"])
 def test_shared_passes_give_the_gates_of_a_probes_own_passes(tmp_path, monkeypatch, architecture):
     def one_by_one(stage, layers, prompts):
-        return [record_qspec._as_probed(stage, layers, rows) for rows in prompts]
+        return [record_qspec._run_as_verification(stage, layers, rows) for rows in prompts]
 
     monkeypatch.setattr("meshd.system.device.cores", lambda **_: 1)
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", architecture, layers=2, tied=False), tmp_path / "m")

@@ -7,7 +7,7 @@ import pytest
 from meshd.directory import Directory, Member
 from meshd.gossip.room_list.messages import Listing
 from meshd.hosting.lifecycle.situation import Origin, SlotPhase
-from meshd.hosting.lifecycle.wanted import rooms_offer, wanted
+from meshd.hosting.lifecycle.wanted import most_served_offer, wanted
 from meshd.vocabulary import LayerRange, NodeStatus
 from tests.fakes.adverts import advert_with
 from tests.hosting.lifecycle.situations import entry, own, room_of, situation, slot, store_of, table_of
@@ -116,5 +116,5 @@ def test_a_model_that_only_the_dead_served_is_not_the_rooms():
     new = advert_with(advert(5, 200, digest="new"), model="new")
     old = [Member(advert(n, 200, (0, 15)), state=state) for n, state in ((2, NodeStatus.DEAD), (3, NodeStatus.LEFT))]
     foreign = [Member(advert(n, 200, (0, 15)), incompatible="speaks wire 9") for n in (4, 6)]
-    assert rooms_offer(Directory(node(1)).replace([*old, *foreign, Member(new)])).digest == "new"
-    assert rooms_offer(Directory(node(1)).replace(old)) is None
+    assert most_served_offer(Directory(node(1)).replace([*old, *foreign, Member(new)])).digest == "new"
+    assert most_served_offer(Directory(node(1)).replace(old)) is None

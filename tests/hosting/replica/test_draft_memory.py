@@ -80,17 +80,21 @@ async def test_it_is_unloaded_while_layers_or_an_answer_need_its_memory(monkeypa
         async with trio.open_nursery() as nursery:
             nursery.start_soon(service.run, serving_on(gpus))
             await trio.sleep(1)
-            assert (service.guessing().nodes, service.warnings) == ((node_id(1),), warnings)
+            assert (service.draft_estimate().nodes, service.warnings) == ((node_id(1),), warnings)
             assert layers.kv_bytes <= alone - 200 * MB
 
             layers.hold(8)
             await trio.sleep(1)
-            assert (service.guessing().nodes, engines[0].health().alive, memory.left_bytes) == ((), False, 100 * MB)
+            assert (service.draft_estimate().nodes, engines[0].health().alive, memory.left_bytes) == (
+                (),
+                False,
+                100 * MB,
+            )
             assert ["--capacity-mb" in each for each in service.warnings] == [True]
 
             layers.hold(4)
             await trio.sleep(MAX_BACKOFF_S)
-            assert (len(engines), service.guessing().nodes, service.warnings) == (2, (node_id(1),), warnings)
+            assert (len(engines), service.draft_estimate().nodes, service.warnings) == (2, (node_id(1),), warnings)
 
             assert not memory.reclaim(layers, layers.kv_bytes)
             await trio.sleep(1)
@@ -103,7 +107,7 @@ async def test_it_is_unloaded_while_layers_or_an_answer_need_its_memory(monkeypa
             await trio.sleep(KV_RESERVATION_S / 2)
             assert (len(engines), memory.reclaim(layers, 1)) == (2, False)
             await trio.sleep(KV_RESERVATION_S / 2 + MAX_BACKOFF_S)
-            assert (len(engines), service.guessing().nodes, service.warnings) == (3, (node_id(1),), warnings)
+            assert (len(engines), service.draft_estimate().nodes, service.warnings) == (3, (node_id(1),), warnings)
             nursery.cancel_scope.cancel()
 
 

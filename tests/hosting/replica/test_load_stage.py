@@ -11,7 +11,7 @@ import trio
 
 from meshd.config import Config
 from meshd.directory import Directory, Member, Roster
-from meshd.hosting.replica.load_stage import LoadingLog, StageLoader, cuts_for
+from meshd.hosting.replica.load_stage import LoadingLog, StageLoader, inner_boundaries
 from meshd.hosting.replica.placement import Placement
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.models.storage.store import LocalModel
@@ -75,11 +75,11 @@ def test_layers_are_cut_where_other_nodes_ranges_begin_and_end() -> None:
             *(member(number, LayerRange(number, 30)) for number in range(24, 29)),
         ]
     )
-    cuts = cuts_for(room, "d", LayerRange(0, 30))
+    cuts = inner_boundaries(room, "d", LayerRange(0, 30))
     assert len(cuts) == 3
     assert 15 in cuts
     assert 9 not in cuts
-    assert cuts_for(room, "d", LayerRange(0, 15)) == ()
+    assert inner_boundaries(room, "d", LayerRange(0, 15)) == ()
 
 
 def test_a_context_only_ever_shortens_the_models() -> None:

@@ -20,7 +20,7 @@ from meshd.models.dtypes import DTYPES
 from meshd.models.sizes.offload import GpuLimit
 from meshd.models.storage.store import LocalModel
 from meshd.planning.capacity import measured_capacity_mb
-from meshd.system.device import Gpu, Memory, processor_features
+from meshd.system.device import Gpu, Memory, cpu_features
 from meshd.vocabulary import MB
 from tests.planning.specs import spec
 
@@ -213,7 +213,7 @@ def test_the_cause_is_picked_out_of_what_a_driver_writes(output, status, cause):
 def test_a_build_for_a_lesser_processor_is_named(tmp_path, line, built, lacks):
     (tmp_path / "proc").mkdir()
     (tmp_path / "proc/cpuinfo").write_text(f"processor\t: 0\n{line}\n")
-    warnings = unused_features(built, processor_features(tmp_path))
+    warnings = unused_features(built, cpu_features(tmp_path))
     assert [warning.partition("without ")[2].partition(",")[0] for warning in warnings] == lacks
 
 

@@ -119,7 +119,7 @@ def test_the_worker_of_a_large_range_starts_before_its_weights_are_fetched(node,
 
 def test_a_scrub_waits_for_a_load_and_leaves_its_tensors_out(node, monkeypatch):
     scrubbed = []
-    monkeypatch.setattr(TensorChecks, "is_sound", lambda _checks, tensor, _read: not scrubbed.append(tensor))
+    monkeypatch.setattr(TensorChecks, "is_valid", lambda _checks, tensor, _read: not scrubbed.append(tensor))
     monkeypatch.setattr(integrity, "FIRST_SCRUB_S", 0.0)
     monkeypatch.setattr(integrity, "POLL_S", 0.01)
     others = set(tensors_of(node.folder, BACK))

@@ -16,7 +16,7 @@ from meshd.system import device  # after the check for the extra
 from meshd.vocabulary import MB, LayerRange
 from tests.models.tiny_gguf import TOKENS
 
-REPACKS = bool({"avx2", "asimddp"} & device.processor_features())
+REPACKS = bool({"avx2", "asimddp"} & device.cpu_features())
 PROMPT, ANSWER = 70, 10
 IDS = np.random.default_rng(3).integers(3, len(TOKENS), PROMPT + ANSWER).tolist()
 

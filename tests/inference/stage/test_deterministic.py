@@ -163,7 +163,7 @@ def test_every_batch_up_to_the_block_keeps_every_bit(kind: str, threads: int) ->
                 "stored widened": stored.widened,
             }[kind]
         pairs = torch.cat([run(pair) for pair in x.split(2)])
-        for n in range(2, determinism.steady_rows(run) + 1):
+        for n in range(2, determinism.max_invariant_rows(run) + 1):
             assert torch.equal(run(x[:n]), pairs[:n]), n
 
 
@@ -171,7 +171,7 @@ def test_every_batch_up_to_the_block_keeps_every_bit(kind: str, threads: int) ->
 def test_attention_keeps_every_bit_in_any_batch(heads: int, groups: int, width: int, threads: int) -> None:
     torch.set_num_threads(threads)
     with torch.inference_mode():
-        assert determinism.attention_steady(heads, groups, width)
+        assert determinism.is_attention_invariant(heads, groups, width)
 
 
 @pytest.mark.parametrize(("heads", "groups", "width"), [(9, 3, 64), (32, 8, 128), (14, 2, 64), (4, 4, 16)])

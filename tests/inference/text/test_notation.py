@@ -10,7 +10,7 @@ import trio
 from meshd.errors import CallerError
 from meshd.inference.engine import Constraint
 from meshd.inference.text.client import TextEngine
-from meshd.inference.text.grammar import Subgrammar, answer_grammar
+from meshd.inference.text.grammar import Subgrammar, response_grammar
 from meshd.inference.text.tool_formats import DESCRIBED, NAME_SLOT
 from meshd.inference.text.tool_parser import MessageParser, joined
 from meshd.inference.text.worker.conversation import plain_tool
@@ -132,7 +132,9 @@ def assert_calls_can_be_forced(template):
     count = 1 if form.joint is None else 2
     call = (form.head + json.dumps(values, ensure_ascii=False) + form.tail).replace(NAME_SLOT, name)
     text = (form.joint or "").join([call] * count).join(form.around)
-    grammar = answer_grammar(form, {name: Subgrammar("json", json.dumps(SCHEMAS[name]), "tools")}, None, parallel=True)
+    grammar = response_grammar(
+        form, {name: Subgrammar("json", json.dumps(SCHEMAS[name]), "tools")}, None, parallel=True
+    )
     constraint = Constraint(compile_grammar(grammar), eos_ids=(0,))
     assert Masks(256, byte_table).allowed(SESSION, constraint, tuple(text.encode()), ())[0], text
     said = parsed(template, text, structured=True)
@@ -186,7 +188,7 @@ def test_learned_control_tokens_reach_the_parser_and_the_masks(tmp_path):
             assert not text.eos_ids & set(ids), "what ends the text also ends a thought, so it cannot end the turn"
             calls = {"read_clock": Subgrammar("json", '{"type": "object"}', "tools")}
             grammar = await text.grammar(
-                answer_grammar(
+                response_grammar(
                     text.template.tools, calls, None, think=text.template.think_tags, markup=text.template.markup
                 )
             )

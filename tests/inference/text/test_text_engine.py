@@ -21,7 +21,7 @@ from meshd import system
 from meshd.errors import Busy, CallerError, ContextLengthExceeded, EngineFailed, GrammarFailed, ModelRefused
 from meshd.inference.text import child, client, messages
 from meshd.inference.text.client import GrammarCompiler, TextEngine
-from meshd.inference.text.grammar import AnswerGrammar, Subgrammar, answer_grammar
+from meshd.inference.text.grammar import AnswerGrammar, Subgrammar, response_grammar
 from meshd.inference.text.text import HashText
 from meshd.inference.text.tool_formats import HERMES
 from meshd.inference.worker.decoding.masks import compile_grammar
@@ -92,7 +92,7 @@ def test_a_frozen_worker_stops_no_answer_and_costs_no_request(tmp_path: Path, mo
 
 
 def structure(kind: str, source: str) -> AnswerGrammar:
-    return answer_grammar(HERMES, {}, Subgrammar(kind, source, "guided"))
+    return response_grammar(HERMES, {}, Subgrammar(kind, source, "guided"))
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from meshd.errors import CallerError
 from meshd.inference.engine import Constraint
 from meshd.inference.text import tool_formats
 from meshd.inference.text.detokenize import Detokenizer
-from meshd.inference.text.grammar import Subgrammar, answer_grammar
+from meshd.inference.text.grammar import Subgrammar, response_grammar
 from meshd.inference.text.tool_formats import (
     FORMATS,
     GEMMA,
@@ -370,7 +370,7 @@ def test_forced_arguments_are_valid_whatever_the_model_draws(form: ToolFormat) -
     rng = Random(2)
     for _ in range(4):
         schema, masks = random_schema(rng), Masks(256, byte_table)
-        grammar = answer_grammar(form, {"go": Subgrammar("json", json.dumps(schema), "tools")}, None, parallel=True)
+        grammar = response_grammar(form, {"go": Subgrammar("json", json.dumps(schema), "tools")}, None, parallel=True)
         constraint, ids = (
             Constraint(compile_grammar(grammar), eos_ids=(0,)),
             tuple(ANALYSIS.encode() * (form == HARMONY)),
@@ -390,7 +390,7 @@ def test_forced_arguments_are_valid_whatever_the_model_draws(form: ToolFormat) -
     [("<think>", "", b"<{"), ("<think>", "<think>any } text</think>", b"\n{"), ("", "{ so</think>\n\n", b"{")],
 )
 def test_the_mask_begins_after_the_thinking(begin: str, text: str, expected: bytes) -> None:
-    grammar = answer_grammar(HERMES, {}, Subgrammar("json", '{"type": "object"}', "x"), think=(begin, "</think>"))
+    grammar = response_grammar(HERMES, {}, Subgrammar("json", '{"type": "object"}', "x"), think=(begin, "</think>"))
     mask = Masks(256, byte_table).allowed(SESSION, Constraint(compile_grammar(grammar)), tuple(text.encode()), ())
     assert bytes(i for i in range(256) if mask[i]) == expected
 

@@ -13,7 +13,7 @@ from meshd.inference.engine import BeginCopy, StorePiece
 from meshd.inference.prefix import Prefix, prompt_prefix
 from meshd.inference.schedule import Schedule
 from meshd.inference.worker.kv.copy_store import CopyStore
-from meshd.inference.worker.kv.ledger import CACHED, COPIES, LIVE_CHATS, LIVE_S, KvLedger, Use
+from meshd.inference.worker.kv.ledger import CACHED, COPIES, LIVE_CHAT_TTL_S, LIVE_CHATS, KvLedger, Use
 from meshd.inference.worker.kv.sessions import Sessions
 from meshd.planning.node_memory import CopyReserve
 from meshd.vocabulary import LayerRange
@@ -118,7 +118,7 @@ class Node:
         self.pool = Pool()
         self.ledger = self.pool.ledger = KvLedger(BUDGET, pool=self.pool if pooled else None, **ledger)
         self.pool.before_growth = self.ledger.fit_copies
-        self.sessions = Sessions(self.ledger, new=lambda _: state(), ttl_s=4 * LIVE_S)
+        self.sessions = Sessions(self.ledger, new=lambda _: state(), ttl_s=4 * LIVE_CHAT_TTL_S)
         self.store = CopyStore("m", Form(), self.ledger)
         self.now = 0.0
 
@@ -259,7 +259,7 @@ def test_a_chat_loses_its_end_and_learns_why():
     node.ledger.settle()
     node.ledger.budget_bytes = BUDGET
     assert node.turn(1, 10_100).lost == "limit"
-    node.now += 4 * LIVE_S
+    node.now += 4 * LIVE_CHAT_TTL_S
     node.sessions.expire(node.now)
     assert node.turn(1, 10_200) == (0, "age")
     assert node.turn(2, 100) == (0, "")
@@ -302,7 +302,7 @@ def test_single_requests_that_flood_the_cache_give_way_to_a_copy():
 def test_a_pool_shrinks_for_a_copy_only_when_no_answer_runs():
     node = Node()
     node.turn(0, 15_000)
-    node.now += LIVE_S
+    node.now += LIVE_CHAT_TTL_S
     node.begin(1, 100)
     with pytest.raises(Busy):
         node.copy("c", 3000)
@@ -338,7 +338,7 @@ def test_a_passing_copy_needs_no_space_until_it_is_large(monkeypatch):
 
     for start in range(0, 3000, 600):
         store(start)
-        node.store.restored("p", start + 600, takeover=False)
+        node.store.restored("p", start + 600, failover=False)
     store(3000)
     with pytest.raises(Busy):
         store(3600)
@@ -365,7 +365,7 @@ def test_earlier_windows_go_after_old_chats_and_before_live_ones():
 
     node.pool.drop_checkpoints = drop_checkpoints
     node.turn(0, 4000)
-    node.now += LIVE_S
+    node.now += LIVE_CHAT_TTL_S
     node.turn(1, 8000)
     node.pool.checkpoint_bytes = 3000
     node.turn(2, 8500)
@@ -379,7 +379,7 @@ def test_old_prompts_leave_live_chats_the_places_of_recurrent_checkpoints(monkey
     node = Node(Recurrent)
     monkeypatch.setattr(Pool, "checkpoint_places", property(lambda _pool: 11 - len(node.sessions.prefixes)))
     for chat in range(8):
-        node.now += LIVE_S * (chat == 6)
+        node.now += LIVE_CHAT_TTL_S * (chat == 6)
         node.turn(chat, 1000)
     node.pool.before_pass()
     assert [node.turn(chat, 1030).have for chat in (1, 2, 6, 7)] == [0, 1020, 1020, 1020]
@@ -401,7 +401,7 @@ def test_a_pool_gives_memory_to_a_spare_only_between_answers():
 def test_a_spare_gets_the_memory_of_old_prompts_and_of_no_live_chat(fixed_bytes, copy_fits):
     node = Node()
     node.turn(9, 3000)
-    node.now += LIVE_S
+    node.now += LIVE_CHAT_TTL_S
     node.ledger.reserve = CopyReserve(fixed_bytes, 1.0)
     node.ledger.limit_bytes = BUDGET // 4
     assert reused_share(node, 3, 0.6) == 1.0
@@ -415,7 +415,7 @@ def test_a_takeover_gives_up_an_old_copy_before_a_live_chat():
     node.now += 100
     node.turn(0, 9000)
     node.copy("a", 4000)
-    node.sessions.open("a", LAYER, start=0, n=4000, reserve_tokens=0, now=node.now, takeover=True)
+    node.sessions.open("a", LAYER, start=0, n=4000, reserve_tokens=0, now=node.now, failover=True)
     assert node.turn(0, 9030).have == 9020
 
 
@@ -427,7 +427,7 @@ def test_the_first_of_two_takeovers_leaves_the_other_its_copy(have_ended):
         node.copy(name, 4800)
         if have_ended:
             node.store.end(name, keep=True)
-    node.sessions.open("a", LAYER, start=0, n=5800, reserve_tokens=0, now=node.now, takeover=True)
+    node.sessions.open("a", LAYER, start=0, n=5800, reserve_tokens=0, now=node.now, failover=True)
     assert list(node.store.copies) == ["a", "b"]
 
 
@@ -458,7 +458,7 @@ class Sums(RuleBasedStateMachine):
         for node in self.nodes:
             node.store.end(name, keep=keep)
 
-    @rule(seconds=st.sampled_from([11.0, 700.0, LIVE_S]))
+    @rule(seconds=st.sampled_from([11.0, 700.0, LIVE_CHAT_TTL_S]))
     def wait(self, seconds):
         for node in self.nodes:
             node.now += seconds

@@ -10,7 +10,7 @@ import pytest
 
 from meshd.errors import GrammarFailed
 from meshd.inference.engine import Choice, Constraint, Run, Sampling
-from meshd.inference.text.grammar import Subgrammar, answer_grammar
+from meshd.inference.text.grammar import Subgrammar, response_grammar
 from meshd.inference.text.tool_formats import HERMES
 from meshd.inference.text.worker.tokenizer import TextModel
 from meshd.inference.worker.decoding.masks import Masks, byte_table, compile_grammar
@@ -39,7 +39,7 @@ def window(
 @pytest.mark.parametrize("sampling", SAMPLINGS)
 def test_another_exit_continues_from_the_ids_alone(tmp_path: Path, sampling: Sampling) -> None:
     model, pattern = TextModel(byte_level(tmp_path)), "[a-z ]{6}é[0-9]{3}"
-    grammar = compile_grammar(answer_grammar(HERMES, {}, Subgrammar("regex", pattern, "x")))
+    grammar = compile_grammar(response_grammar(HERMES, {}, Subgrammar("regex", pattern, "x")))
     constraint, masks = Constraint(grammar, eos_ids=(1999,)), Masks(2000, lambda: model.table(2000))
     whole = window(LOGITS, masks, sampling, constraint)
     ids = tuple(choice.token for choice in whole)
@@ -60,4 +60,4 @@ def test_a_grammar_that_would_stall_the_engine_is_refused(monkeypatch: pytest.Mo
     clock = iter([0.0, 0.9])  # what this grammar takes at ten times the length
     monkeypatch.setattr("time.thread_time", lambda: next(clock))
     with pytest.raises(GrammarFailed, match=r"x cannot be enforced: .* stall other requests for 0\.9 s"):
-        compile_grammar(answer_grammar(HERMES, {}, Subgrammar("regex", "a?b?" * 500, "x")))
+        compile_grammar(response_grammar(HERMES, {}, Subgrammar("regex", "a?b?" * 500, "x")))

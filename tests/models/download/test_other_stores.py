@@ -10,7 +10,7 @@ from meshd.errors import ModelRefused
 from meshd.models import catalog
 from meshd.models.download.other_stores import find_elsewhere, found_models
 from meshd.models.download.pull import PullHooks, PullOptions, PullRoom, pull
-from meshd.models.names import is_outranked
+from meshd.models.names import is_name_shadowed
 from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import LayerRange
 from tests.models.download.hub_server import COMMIT
@@ -82,11 +82,11 @@ def test_a_name_that_the_room_has_from_ollama_is_pulled_only_from_an_equal_file(
 
 
 def test_a_file_that_was_imported_before_the_device_joined_gives_way_to_the_rooms_model():
-    assert is_outranked("llama3.2", ["bartowski/Llama-3.2-3B-Instruct-GGUF:Q4_K_M"])
-    assert is_outranked("llama3.2:3b", ["llama3.2"])
-    assert not is_outranked("llama3.2", ["llama3.2", "bartowski/Llama-3.2-3B-Instruct-GGUF:Q4_K_M"])
-    assert not is_outranked("llama3.2", ["llama3.2:1b"])
-    assert not is_outranked("smollm2-135m", ["HuggingFaceTB/SmolLM2-135M-Instruct:Q4_K_M"])
+    assert is_name_shadowed("llama3.2", ["bartowski/Llama-3.2-3B-Instruct-GGUF:Q4_K_M"])
+    assert is_name_shadowed("llama3.2:3b", ["llama3.2"])
+    assert not is_name_shadowed("llama3.2", ["llama3.2", "bartowski/Llama-3.2-3B-Instruct-GGUF:Q4_K_M"])
+    assert not is_name_shadowed("llama3.2", ["llama3.2:1b"])
+    assert not is_name_shadowed("smollm2-135m", ["HuggingFaceTB/SmolLM2-135M-Instruct:Q4_K_M"])
 
 
 @pytest.mark.parametrize(

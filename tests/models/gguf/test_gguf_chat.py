@@ -12,7 +12,7 @@ from meshd.inference.text.worker.tokenizer import TextModel, open_text
 from meshd.models.download.pull import PullHooks, pull
 from meshd.models.formats.manifest import read_manifest
 from meshd.models.gguf.reader import open_gguf
-from meshd.models.storage.shard import companions_of
+from meshd.models.storage.shard import read_metadata_files
 from meshd.models.storage.store import ModelStore
 from tests.inference.text.tokenizers_on_disk import CHATML
 from tests.models.gguf.changed_files import QUESTION, changed_gguf
@@ -54,7 +54,7 @@ def test_a_file_without_a_template_speaks_chatml(tmp_path, template):
 def test_the_template_for_tools_is_used_and_reaches_neighbours(tmp_path):
     stored, neighbour = pulled(tmp_path, tool_use=TOOL_USE), tmp_path / "neighbour"
     neighbour.mkdir()
-    for name, content in companions_of(stored).items():
+    for name, content in read_metadata_files(stored).items():
         (neighbour / name).write_bytes(content)
     model = TextModel(neighbour)
     assert model.decode(model.chat(QUESTION, {"tools": [{"a": 1}]})).startswith('[{"a": 1}]user')

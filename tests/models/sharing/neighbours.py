@@ -31,7 +31,7 @@ class Neighbour:
     node_id: NodeId
     store: ModelStore
     digest: str = ""
-    rehearsals: tuple[HashModel, ...] = ()
+    synthetic_models: tuple[HashModel, ...] = ()
     flip: bool = False
     dies_after_pieces: int | None = None
     epoch: int = 1
@@ -77,7 +77,7 @@ class Room:
                 nursery.cancel_scope.cancel()
 
     async def share(self, neighbour: Neighbour, links: FakeLinks) -> None:
-        share = ShareServer(neighbour.store, lambda: neighbour.rehearsals)
+        share = ShareServer(neighbour.store, lambda: neighbour.synthetic_models)
 
         async def answer(peer: NodeId, first: Any, stream: Any) -> None:
             send = stream.send

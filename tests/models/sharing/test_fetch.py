@@ -551,7 +551,7 @@ def test_nobody_has_it(original: StoredModel, tmp_path: Path) -> None:
 def test_layers_can_be_loaded_in_order_while_later_ones_come(original, tmp_path, monkeypatch):
     monkeypatch.setattr(fetch, "PART_BYTES", 1)
     room = Room(having(original, "a", tmp_path), state=tmp_path / "me")
-    give_tensor = server.ShareServer._give_tensor
+    give_tensor = server.ShareServer._send_tensor
 
     async def after_the_layers_before(self, shelf, name, *more):
         before = LayerRange(0, int(name.split(".")[2])) if ".layers." in name and ".0." not in name else None
@@ -559,7 +559,7 @@ def test_layers_can_be_loaded_in_order_while_later_ones_come(original, tmp_path,
             await trio.sleep(0.005)
         await give_tensor(self, shelf, name, *more)
 
-    monkeypatch.setattr(server.ShareServer, "_give_tensor", after_the_layers_before)
+    monkeypatch.setattr(server.ShareServer, "_send_tensor", after_the_layers_before)
     monkeypatch.setattr(transfer, "BATCH_BYTES", 1)
 
     async def scenario():

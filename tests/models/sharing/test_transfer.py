@@ -104,7 +104,7 @@ class Flaky(Neighbour):
         return await super().open(question, bulk=bulk)
 
 
-def fetch_two_tensors(neighbour, *, has_hiccup=False):
+def fetch_two_tensors(neighbour, *, has_outage=False):
     """Return the reports of progress."""
     shares = []
 
@@ -120,7 +120,7 @@ def fetch_two_tensors(neighbour, *, has_hiccup=False):
             SimpleNamespace(get=get),
             progress=shares.append,
             on_liar=lambda *_: pytest.fail("nobody lies"),
-            has_hiccup=lambda _node: has_hiccup,
+            has_outage=lambda _node: has_outage,
         )
         await transfer.run([PeerSource(FAST, frozenset("ab"))])
 
@@ -144,7 +144,7 @@ def test_progress_is_not_told_for_every_piece():
 
 @pytest.mark.usefixtures("inline_threads")
 def test_a_neighbour_is_waited_for_only_while_it_may_have_a_hiccup():
-    assert fetch_two_tensors(Flaky(0.01, back_at=10.0), has_hiccup=True)[-1] == 1.0
-    for back_at, has_hiccup in ((10.0, False), (30.0, True)):
+    assert fetch_two_tensors(Flaky(0.01, back_at=10.0), has_outage=True)[-1] == 1.0
+    for back_at, has_outage in ((10.0, False), (30.0, True)):
         with pytest.raises(LinkLost, match="did not arrive"):
-            fetch_two_tensors(Flaky(0.01, back_at), has_hiccup=has_hiccup)
+            fetch_two_tensors(Flaky(0.01, back_at), has_outage=has_outage)

@@ -13,7 +13,7 @@ from meshd.cli import run
 from meshd.cli.shared import background
 from meshd.errors import StateError, StoreMissing
 from meshd.gossip.room_list import service as room_list
-from meshd.models.presets import keep_presets
+from meshd.models.presets import save_presets
 from meshd.models.storage import backup
 from meshd.models.storage.own_files import note_fetched
 from meshd.models.storage.store import ModelStore
@@ -62,7 +62,7 @@ def test_work_that_was_under_way_writes_nothing_in_its_place(store, tmp_path):
         lambda: store.retain(model.path),
         lambda: store.downloads.add_name("key", "other"),
         lambda: note_fetched(download / "0123456789abcdef", "model.gguf"),
-        lambda: keep_presets(store, []),
+        lambda: save_presets(store, []),
     ]
     with unplugged(tmp_path / "disk"):
         for write in writes:

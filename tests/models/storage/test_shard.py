@@ -10,7 +10,7 @@ from meshd.errors import ModelRefused, StateError
 from meshd.models.download.pull import pull
 from meshd.models.formats.manifest import MANIFEST_FILE
 from meshd.models.storage.backup import BACKUP_FILE
-from meshd.models.storage.shard import IncomingShard, companions_of, free_name, read_part
+from meshd.models.storage.shard import IncomingShard, free_name, read_metadata_files, read_part
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
 from tests.models.checkpoints import CONFIG, llama_plans, write_model
@@ -107,7 +107,7 @@ def test_bytes_lost_in_a_power_cut_are_noticed(neighbour: StoredModel, store: Mo
 
 def test_a_manifest_or_config_of_another_model_is_refused(neighbour: StoredModel, store: ModelStore) -> None:
     text = (neighbour.path / MANIFEST_FILE).read_bytes()
-    companions = companions_of(neighbour)
+    companions = read_metadata_files(neighbour)
     with pytest.raises(ModelRefused, match="asked for"):
         IncomingShard(store, "0" * 32, text, companions)
     for change, said in (

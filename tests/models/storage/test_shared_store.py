@@ -19,7 +19,7 @@ from meshd.models.sources.table import recognise
 from meshd.models.storage import backup, claims
 from meshd.models.storage.own_files import BACKUP_FILE
 from meshd.models.storage.registry import fallback_name
-from meshd.models.storage.shard import IncomingShard, companions_of, read_part, shard_key
+from meshd.models.storage.shard import IncomingShard, read_metadata_files, read_part, shard_key
 from meshd.models.storage.store import ModelStore
 from meshd.system.machine import MachineId
 from meshd.vocabulary import LayerRange
@@ -182,7 +182,9 @@ def test_a_model_that_cannot_be_read_is_named_by_the_list(store, tmp_path, capsy
 
 
 def received(store, theirs, layers):
-    shard = IncomingShard(store, theirs.spec.digest, (theirs.path / MANIFEST_FILE).read_bytes(), companions_of(theirs))
+    shard = IncomingShard(
+        store, theirs.spec.digest, (theirs.path / MANIFEST_FILE).read_bytes(), read_metadata_files(theirs)
+    )
     tensors = theirs.open().checkpoint.tensors
     for wanted in shard.wanted(layers):
         shard.write(wanted.name, 0, read_part(theirs.path, tensors[wanted.name], 0, wanted.size_bytes))

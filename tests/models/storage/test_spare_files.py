@@ -33,7 +33,7 @@ def fetch(store: ModelStore, neighbour: StoredModel, layers: LayerRange) -> Stor
 
 
 def delete_spares(folder: Path, but=()) -> None:
-    trio.run(lambda: evictor_of(folder, WHOLE).former_spares(folder, but=but))
+    trio.run(lambda: evictor_of(folder, WHOLE).evict_unused_spares(folder, but=but))
 
 
 @pytest.fixture

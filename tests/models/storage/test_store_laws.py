@@ -22,7 +22,7 @@ from meshd.models.download.variant import Variant
 from meshd.models.formats.manifest import MANIFEST_FILE
 from meshd.models.formats.sidecars import PROJECTOR
 from meshd.models.storage.registry import fallback_name
-from meshd.models.storage.shard import IncomingShard, companions_of, read_part, shard_key
+from meshd.models.storage.shard import IncomingShard, read_metadata_files, read_part, shard_key
 from meshd.models.storage.store import ModelStore
 from tests.chain.vision.tiny import tiny_projector
 from tests.models.checkpoints import CONFIG, write_model
@@ -94,7 +94,7 @@ class StoreMachine(RuleBasedStateMachine):
         theirs = ModelStore(self.sources / "neighbour").get("theirs")
         with self.store.downloads.running(shard_key(theirs.spec.digest), name):
             manifest = (theirs.path / MANIFEST_FILE).read_bytes()
-            shard = IncomingShard(self.store, theirs.spec.digest, manifest, companions_of(theirs))
+            shard = IncomingShard(self.store, theirs.spec.digest, manifest, read_metadata_files(theirs))
             for wanted in shard.wanted(theirs.spec.whole)[:tensors]:
                 tensor = theirs.open().checkpoint.tensors[wanted.name]
                 shard.write(wanted.name, 0, read_part(theirs.path, tensor, 0, wanted.size_bytes))

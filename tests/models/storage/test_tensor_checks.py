@@ -28,7 +28,7 @@ def damaged(folder):
     """Return the damaged tensors, on which both ways to check agree."""
     tensors = open_folder(folder).checkpoint.tensors.values()
     checks = TensorChecks(folder)
-    found = [tensor.name for tensor in tensors if not checks.is_sound(tensor, read_cached)]
+    found = [tensor.name for tensor in tensors if not checks.is_valid(tensor, read_cached)]
     assert TensorChecks(folder).damaged_among(tensors) == found
     return found
 
@@ -72,4 +72,4 @@ def test_bytes_that_were_read_wrongly_or_not_at_all_are_damaged_though_the_disk_
 
     assert damaged(folder) == []
     tensor = open_folder(folder).checkpoint.tensors[TENSOR]
-    assert [TensorChecks(folder).is_sound(tensor, read) for read in (zeros, rotten)] == [False, False]
+    assert [TensorChecks(folder).is_valid(tensor, read) for read in (zeros, rotten)] == [False, False]

@@ -8,7 +8,7 @@ import pytest
 
 from meshd.models.download.pull import PullHooks, pull
 from meshd.models.formats.manifest import MANIFEST_FILE
-from meshd.models.storage.shard import IncomingShard, companions_of, read_part
+from meshd.models.storage.shard import IncomingShard, read_metadata_files, read_part
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
 from tests.models.checkpoints import CONFIG, llama_plans, write_model
@@ -34,7 +34,7 @@ def store(tmp_path: Path) -> ModelStore:
 
 def begin(store: ModelStore, neighbour: StoredModel) -> IncomingShard:
     text = (neighbour.path / MANIFEST_FILE).read_bytes()
-    return IncomingShard(store, neighbour.spec.digest, text, companions_of(neighbour))
+    return IncomingShard(store, neighbour.spec.digest, text, read_metadata_files(neighbour))
 
 
 def transfer(shard: IncomingShard, neighbour: StoredModel, layers: LayerRange, step: int = 100) -> int:

@@ -8,7 +8,7 @@ import pytest
 from meshd.config import Config
 from meshd.hosting.replica.placement import cpu_placement, offloaded
 from meshd.system import device, memory_offer
-from meshd.system.head_start import HeadStart
+from meshd.system.head_start import PrelaunchPool
 
 GB = 1 << 30
 
@@ -35,5 +35,5 @@ def test_the_capacity_follows_metals_working_set(monkeypatch, *, total, availabl
 
     at_first_start = cpu_placement(Config(), "llama")
     figures.available -= GB
-    monkeypatch.setattr(HeadStart, "held_bytes", GB)
+    monkeypatch.setattr(PrelaunchPool, "held_bytes", GB)
     assert cpu_placement(Config(), "llama") == at_first_start

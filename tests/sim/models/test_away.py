@@ -73,7 +73,7 @@ def test_a_request_that_was_forwarded_home_finishes_on_the_laptop_when_it_goes_o
     travelling, monkeypatch, online_s
 ):
     # The laptop must hear of its room before it decides on its layers.
-    monkeypatch.setattr("meshd.election.elector.Elector._takes_whole_anyway", lambda _elector: False)
+    monkeypatch.setattr("meshd.election.elector.Elector._always_loads_whole_model", lambda _elector: False)
 
     async def play(script):
         script.add(900, models=(12,))

@@ -238,8 +238,8 @@ async def test_files_that_are_removed_and_pulled_again_unseen_beat_a_deletion(wo
 async def test_each_device_tells_its_cache_that_a_model_is_deleted(world):
     devices = desk, _ = await serving(world, "poet", "other")
     poet, other = desk.store.get("poet@int8").spec.digest, desk.store.get("other").spec.digest
-    assert not any(each.hosting.is_deleted(poet, is_rehearsal=False) for each in devices)
+    assert not any(each.hosting.is_deleted(poet, is_synthetic=False) for each in devices)
     await world.delete(desk, "poet")
     await world.wait()
     for each in devices:
-        assert [each.hosting.is_deleted(digest, is_rehearsal=False) for digest in (poet, other)] == [True, False]
+        assert [each.hosting.is_deleted(digest, is_synthetic=False) for digest in (poet, other)] == [True, False]

@@ -130,7 +130,10 @@ async def test_a_reload_waits_for_its_cover_as_long_as_the_size_of_its_layers_de
     middle.disk.bytes_per_s = 3000e6
     last.disk.bytes_per_s = 5e6
     await spared(script, first)
-    with mock.patch.object(service, "COVER_S", 1.0), mock.patch.object(SlowLoader, "from_disk", slowly):
+    with (
+        mock.patch.object(service, "TEMPORARY_ENGINE_TIMEOUT_S", 1.0),
+        mock.patch.object(SlowLoader, "from_disk", slowly),
+    ):
         await middle.kill()
         await script.until(lambda: (first.layers, last.layers) == (FRONT, BACK), 90)
     assert not [line for line in script.room.trace if "no spare while this node reloads" in line and last.name in line]
@@ -256,7 +259,7 @@ async def test_a_copy_takes_its_memory_back_from_a_draft_model_before_any_death(
     await spared(script, front)
     replica = front.host.serving.replica
     memory = replica._memory
-    needed_bytes = replica.kv.takeover_bytes(2000)
+    needed_bytes = replica.kv.failover_bytes(2000)
     memory._shares = lambda more_bytes=0: {replica: needed_bytes - more_bytes}
     await answer_during(script, front, tokens=4)
     assert memory.can_lend(1)

@@ -52,7 +52,7 @@ class Host:
         self._fetcher = fetcher
         self._layers = layers
 
-    def note_contest(self, *, contested):
+    def set_name_conflict(self, *, contested):
         """Adverts have no offers here."""
 
     async def run(self):
@@ -193,7 +193,7 @@ class Device:
         nursery.start_soon(self.service.saver.run)
 
     async def _serve_streams(self, links, nursery) -> None:
-        share = ShareServer(self.store, rehearsals=tuple)
+        share = ShareServer(self.store, synthetic_models=tuple)
 
         async def serve(peer, message, stream):
             try:

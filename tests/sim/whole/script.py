@@ -92,8 +92,8 @@ def run(seed: int, plan: Plan, scenario: type[Script] | None = None) -> Result:
         mock.patch.multiple(
             thresholds, SAVE_TOKENS=32, APPEND_TOKENS=16, LOCATE_TOKENS=64, SHARE_S=0.0
         ),  # and so are prompts
-        mock.patch.object(marks, "FIRST_MARK", marks.MARK_GRID),
-        mock.patch.object(thresholds, "MARK_TOKENS", 0),  # every common beginning gets a mark
+        mock.patch.object(marks, "MIN_BREAKPOINT_POSITION", marks.BREAKPOINT_ALIGNMENT),
+        mock.patch.object(thresholds, "MIN_BREAKPOINT_TOKENS", 0),  # every common beginning gets a mark
         mock.patch("meshd.gossip.addresses.advertised", advertised),
         mock.patch.object(disk, "_MIN_FREE_DISK_BYTES", 0),
         mock.patch("meshd.hosting.replica.serving.StageLoader", SlowLoader),

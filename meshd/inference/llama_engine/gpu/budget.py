@@ -31,7 +31,7 @@ from typing import Final
 
 from meshd.inference.llama_engine.devices import gpu_named
 from meshd.inference.llama_engine.gpu.split import GpuSplit, SliceSizes
-from meshd.inference.llama_engine.kv.pool import GRAIN, INITIAL_CELLS, PASS_ROWS, UNLIMITED_CELLS
+from meshd.inference.llama_engine.kv.pool import INITIAL_CELLS, KV_CELL_GRANULARITY, PASS_ROWS, UNLIMITED_CELLS
 from meshd.models.sizes.offload import (
     GPU_PASS_ROWS,
     OOM_BACKOFF_FACTOR,
@@ -125,7 +125,7 @@ class GpuBudget:
         head_bytes = self.spec.head_bytes if layers.end == self.spec.num_layers else 0
         return sum(self.spec.layer_bytes[layers.start : layers.end]) + head_bytes
 
-    def take_less(self, failed: SegmentOffload) -> bool:
+    def lower_limits(self, failed: SegmentOffload) -> bool:
         """Lower the limits after a segment's allocation has failed. Returns False if the segment used no GPU memory."""
         used = [gpu for gpu in range(len(self.names)) if failed.claimed(gpu)]
         for gpu in used:
@@ -133,20 +133,20 @@ class GpuBudget:
             self._limits[gpu] = int(OOM_BACKOFF_FACTOR * min(self._limits[gpu], self._claimed(gpu) + waiting))
         if used:
             self._failures += 1
-            sys.stderr.write(f"{self._why_less()}\n")
+            sys.stderr.write(f"{self._reduced_offload_warning()}\n")
         return bool(used)
 
-    def _why_less(self) -> str:
+    def _reduced_offload_warning(self) -> str:
         """Return the warning that says why weights meant for a GPU are in RAM, or ""."""
         name = self.spec.name
         if self._failures:
             return f"{name} takes less of the GPU, because it ran out of memory: {self._in_mb(self._limits)} at most"
-        if self.is_crowded_out:
+        if self.is_displaced:
             return f"{name} takes less of the GPU, because others use its memory: {self._in_mb(self._available)} now"
         return ""
 
     @property
-    def is_crowded_out(self) -> bool:
+    def is_displaced(self) -> bool:
         """Whether weights are in RAM because other programs or engines are using the GPU's memory."""
         in_ram = any(each.in_ram for each in self._loaded)
         return in_ram and sum(self._available) < (1 - _MIN_RELOAD_FRACTION) * sum(self._limits)
@@ -178,7 +178,7 @@ class GpuBudget:
             places.append(loaded[-1].places[-1])
         table_bytes = self.spec.embed_bytes if self._layers.start == 0 else 0
         self.placement = shares_of(self.names, self._layers, sizes, places, table_bytes)
-        self.warning = self._why_less()
+        self.warning = self._reduced_offload_warning()
         self.uploads_weights = any(each.in_ram and each.on_gpus for each in loaded)
 
 
@@ -268,9 +268,9 @@ class SegmentOffload:
         present = _Fit(before, cells)
         stays = loaded and self._holds(space, present) and not self._is_better(best, space)
         places = before if stays else best.places
-        sizes = range(GRAIN, UNLIMITED_CELLS, GRAIN)
+        sizes = range(KV_CELL_GRANULARITY, UNLIMITED_CELLS, KV_CELL_GRANULARITY)
         fitting = bisect_left(sizes, True, key=lambda size: not self._holds(space, _Fit(places, size)))
-        self.fitting_cells = max(cells, fitting * GRAIN)
+        self.fitting_cells = max(cells, fitting * KV_CELL_GRANULARITY)
         self._fit = _Fit(places, min(best.cells, self.fitting_cells))
         return not loaded or places != before
 
@@ -282,13 +282,13 @@ class SegmentOffload:
     def failed(self) -> bool:
         """Record that an allocation failed and the segment was freed. Returns False if no other placement can be tried."""
         self._cells = None
-        return self._budget.take_less(self)
+        return self._budget.lower_limits(self)
 
     @property
     def may_improve(self) -> bool:
         """Whether weights in RAM might fit on a GPU again. This is a cheap check to make before calling `would_improve`."""
         has_grown = (self._cells or 0) > INITIAL_CELLS
-        return self.in_ram > 0 and (has_grown or self._budget.is_crowded_out)
+        return self.in_ram > 0 and (has_grown or self._budget.is_displaced)
 
     def would_improve(self, cells: int) -> bool:
         """Whether weights would move from RAM back to a GPU if the KV pool had ``cells`` cells."""
@@ -301,7 +301,7 @@ class SegmentOffload:
         Headroom for more tokens is reserved, unless giving it up lets all weights fit on the GPUs.
         """
         standing = reserved_kv_tokens(self._sizes.token_bytes, self._budget.context, max(sum(space), 0))
-        ample = max(cells, standing + -standing % GRAIN)
+        ample = max(cells, standing + -standing % KV_CELL_GRANULARITY)
         for size in (ample, cells):
             fit = self._offload(size, space, upload_bytes=0)
             if not self._in_ram(fit):

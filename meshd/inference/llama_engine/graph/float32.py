@@ -28,10 +28,10 @@ class Float32Matmuls(NodeRule):
         self._backend = backend
 
     def steps(self, node: GgmlTensor) -> list[Step] | None:
-        return [partial(multiply, self._backend, node)] if rounds_rows(node) else None
+        return [partial(multiply, self._backend, node)] if rounds_activations(node) else None
 
 
-def rounds_rows(node: GgmlTensor) -> bool:
+def rounds_activations(node: GgmlTensor) -> bool:
     """Whether llama.cpp would round this node's float32 activations to match the weight type."""
     if node.op not in (operator("MUL_MAT"), operator("MUL_MAT_ID")):
         return False

@@ -23,7 +23,7 @@ from meshd.models.gguf.writer import Part
 _ADAPTED_PER_LAYER: Final = 4
 
 
-def allow_rotations(model: int, piece: GgufSlice, tensors: Iterable[GgmlTensor]) -> None:
+def raise_graph_node_limit(model: int, piece: GgufSlice, tensors: Iterable[GgmlTensor]) -> None:
     """Raise the limit on graph nodes for future contexts of ``model``, whose weights are ``tensors``. Raises MemoryError."""
     shapes = {tensor.name.decode(): tensor.ne[:2] for tensor in tensors if tensor.name.startswith(b"blk.")}
     smallest_first = sorted(shapes, key=lambda name: sum(shapes[name]))

@@ -99,11 +99,11 @@ class Target:
 
     @property
     def flags(self) -> list[str]:
-        architecture, processor = PROCESSORS[self.kernels]
-        processor = "apple_m1" if (architecture, self.system) == ("aarch64", "darwin") else processor
+        architecture, cpu = PROCESSORS[self.kernels]
+        cpu = "apple_m1" if (architecture, self.system) == ("aarch64", "darwin") else cpu
         # Without an explicit install name, a macOS library would embed its temporary path.
         own_name = ["-install_name", self.file] if self.system == "darwin" else []
-        return ["-target", f"{architecture}-{_SYSTEMS[self.system][0]}", "-mcpu", processor, *own_name]
+        return ["-target", f"{architecture}-{_SYSTEMS[self.system][0]}", "-mcpu", cpu, *own_name]
 
 
 TARGETS: Final = (

@@ -49,11 +49,11 @@ class KernelCompiler:
         with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as job:  # noqa: S603  # This runs meshd itself.
             while (passed_s := time.monotonic() - self._began) < JOB_TIMEOUT_S:
                 try:
-                    said = job.communicate(timeout=_PROGRESS_INTERVAL_S)[0].decode(errors="replace")
+                    output = job.communicate(timeout=_PROGRESS_INTERVAL_S)[0].decode(errors="replace")
                 except subprocess.TimeoutExpired:
                     self._progress(_LOAD_PROGRESS_FRACTION * passed_s / (passed_s + 60))
                     continue
-                last_line = said.strip().rpartition("\n")[2]
+                last_line = output.strip().rpartition("\n")[2]
                 return (last_line or f"compiling {target.file} has failed") if job.returncode else ""
             job.kill()
         return f"{target.file} is not compiled after {JOB_TIMEOUT_S / 60:g} minutes"

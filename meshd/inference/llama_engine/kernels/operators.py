@@ -93,20 +93,20 @@ def _choices() -> dict[int, Callable[[GgmlTensor], str | None]]:
     return {operator(name): choose for name, choose in by_name.items()}
 
 
-def _has_rows(tensor: GgmlTensor, kind: int = F32) -> bool:
+def _has_contiguous_rows(tensor: GgmlTensor, kind: int = F32) -> bool:
     """Whether the tensor has the type ``kind`` and each row is contiguous."""
     return bool(tensor.type == kind and tensor.nb[0] == _BLOCK_BYTES[kind])
 
 
 def _is_contiguous(tensor: GgmlTensor) -> bool:
-    return _has_rows(tensor) and bool(
+    return _has_contiguous_rows(tensor) and bool(
         function("is_contiguous", ctypes.c_bool, ctypes.c_void_p)(ctypes.addressof(tensor))
     )
 
 
 def _keeps_rows(node: GgmlTensor, kind: int) -> bool:
     given = node.source(0)
-    return _has_rows(given) and _has_rows(node, kind) and given.ne[1:] == node.ne[1:]
+    return _has_contiguous_rows(given) and _has_contiguous_rows(node, kind) and given.ne[1:] == node.ne[1:]
 
 
 def _keeps_shape(node: GgmlTensor) -> bool:
@@ -128,8 +128,8 @@ def _broadcasts(node: GgmlTensor) -> bool:
 def _expert_biases(node: GgmlTensor) -> str | None:
     biases = node.source(1)
     ids = node.source(2)
-    has_biases = _has_rows(biases) and biases.ne[0] == node.ne[0] and all(biases.ne)
-    has_ids = _has_rows(ids, I32) and ids.ne[:] == [*node.ne[1:3], 1, 1]
+    has_biases = _has_contiguous_rows(biases) and biases.ne[0] == node.ne[0] and all(biases.ne)
+    has_ids = _has_contiguous_rows(ids, I32) and ids.ne[:] == [*node.ne[1:3], 1, 1]
     return "add_id" if has_biases and has_ids and _keeps_shape(node) else None
 
 
@@ -145,7 +145,7 @@ def _unary(node: GgmlTensor) -> str | None:
 
 def _gated(node: GgmlTensor) -> str | None:
     if node.src[1]:
-        fits = _keeps_shape(node) and _has_rows(node.source(1)) and node.source(1).ne[:] == node.ne[:]
+        fits = _keeps_shape(node) and _has_contiguous_rows(node.source(1)) and node.source(1).ne[:] == node.ne[:]
     else:
         fits = _keeps_rows(node, F32) and node.source(0).ne[0] == 2 * node.ne[0]
     name = name_of(node)
@@ -157,7 +157,7 @@ def _multiplies(node: GgmlTensor) -> bool:
     inputs = node.source(1)
     height, rows, planes, cubes = node.ne
     has_shapes = weights.ne[:2] == [inputs.ne[0], height] and rows * planes * cubes <= _MAX_MATMUL_ROWS
-    return has_shapes and _has_rows(inputs) and _is_contiguous(node)
+    return has_shapes and _has_contiguous_rows(inputs) and _is_contiguous(node)
 
 
 def _matmul(node: GgmlTensor) -> str | None:
@@ -167,7 +167,7 @@ def _matmul(node: GgmlTensor) -> str | None:
 
 def _moe_matmul(node: GgmlTensor) -> str | None:
     ids = node.source(2)
-    has_ids = _has_rows(ids, I32) and ids.ne[:] == [*node.ne[1:3], 1, 1] and not node.src[3]
+    has_ids = _has_contiguous_rows(ids, I32) and ids.ne[:] == [*node.ne[1:3], 1, 1] and not node.src[3]
     has_inputs = node.source(1).ne[2:] == node.ne[2:] and node.source(1).ne[1] > 0 and node.ne[3] == 1
     return PRODUCT if has_ids and has_inputs and node.source(0).ne[2] <= _MAX_EXPERTS and _multiplies(node) else None
 
@@ -180,7 +180,9 @@ def _hadamard(node: GgmlTensor) -> str | None:
     width = node.ne[0]
     has_width = width >= _HEAD_UNIT and width.bit_count() == 1
     has_shape = given.ne[:] == node.ne[:] and node.ne[2:] == [1, 1]
-    return "hadamard" if has_width and has_shape and _has_rows(given) and _has_rows(node) else None
+    return (
+        "hadamard" if has_width and has_shape and _has_contiguous_rows(given) and _has_contiguous_rows(node) else None
+    )
 
 
 def _storing(node: GgmlTensor) -> str | None:
@@ -188,9 +190,13 @@ def _storing(node: GgmlTensor) -> str | None:
         return None
     given = node.source(0)
     cells = node.source(1)
-    has_cells = (_has_rows(cells, I32) or _has_rows(cells, TYPES["I64"])) and cells.ne[1:] == [1, 1, 1]
+    has_cells = (_has_contiguous_rows(cells, I32) or _has_contiguous_rows(cells, TYPES["I64"])) and cells.ne[1:] == [
+        1,
+        1,
+        1,
+    ]
     has_shape = given.ne[:] == [node.ne[0], cells.ne[0], node.ne[2], 1] and node.ne[3] == 1
-    return "store_rows" if has_cells and has_shape and _has_rows(given) and _is_cache(node) else None
+    return "store_rows" if has_cells and has_shape and _has_contiguous_rows(given) and _is_cache(node) else None
 
 
 def _is_cache(tensor: GgmlTensor) -> bool:
@@ -199,7 +205,7 @@ def _is_cache(tensor: GgmlTensor) -> bool:
         return False
     block_values, _ = BLOCKS[TYPES(tensor.type)]
     has_width = tensor.ne[0] > 0 and tensor.ne[0] % max(block_values, _HEAD_UNIT) == 0
-    return has_width and _has_rows(tensor, tensor.type)
+    return has_width and _has_contiguous_rows(tensor, tensor.type)
 
 
 def _attention(node: GgmlTensor) -> str | None:
@@ -209,12 +215,12 @@ def _attention(node: GgmlTensor) -> str | None:
     """
     queries, keys, values = (node.source(index) for index in range(3))
     width, rows, heads, lists = queries.ne
-    has_types = _has_rows(queries) and _is_cache(keys) and _is_cache(values) and _is_contiguous(node)
+    has_types = _has_contiguous_rows(queries) and _is_cache(keys) and _is_cache(values) and _is_contiguous(node)
     has_widths = width == keys.ne[0]
     has_heads = keys.ne[2:] == values.ne[2:] and keys.ne[3] == 1 and keys.ne[2] > 0 and heads % keys.ne[2] == 0
     has_result = node.ne[:] == [values.ne[0], heads, rows, lists]
     has_sinks = not node.src[_SINKS_OPERAND] or (
-        _has_rows(node.source(_SINKS_OPERAND)) and node.source(_SINKS_OPERAND).ne[0] == heads
+        _has_contiguous_rows(node.source(_SINKS_OPERAND)) and node.source(_SINKS_OPERAND).ne[0] == heads
     )
     has_list = not node.src[LIST] or (node.source(LIST).type == I32 and not node.source(LIST).op)
     fits = has_types and has_widths and has_heads and has_result and has_sinks and has_list
@@ -233,13 +239,13 @@ def _rope(node: GgmlTensor) -> str | None:
     rotation = RopeParameters.of(node)
     positions = node.source(1)
     is_within = 0 <= rotation.offset <= node.ne[0] - rotation.dimensions
-    has_positions = _has_rows(positions, I32) and positions.ne[0] >= rotation.axes * node.ne[2]
+    has_positions = _has_contiguous_rows(positions, I32) and positions.ne[0] >= rotation.axes * node.ne[2]
     has_factors = not node.src[FACTORS] or _is_weight(node.source(FACTORS), rotation.dimensions // 2)
     return ROPE if _keeps_shape(node) and rotation.is_known and is_within and has_positions and has_factors else None
 
 
 def _is_weight(tensor: GgmlTensor, width: int) -> bool:
-    return _has_rows(tensor) and not tensor.op and tensor.ne[0] >= width
+    return _has_contiguous_rows(tensor) and not tensor.op and tensor.ne[0] >= width
 
 
 def _convolution(node: GgmlTensor) -> str | None:
@@ -247,7 +253,7 @@ def _convolution(node: GgmlTensor) -> str | None:
     weights = node.source(1)
     channels, tokens, sequences, _ = node.ne
     has_shapes = inputs.ne[:] == [weights.ne[0] - 1 + tokens, channels, sequences, 1] and weights.ne[1] == channels
-    return "ssm_conv" if has_shapes and all(map(_has_rows, (node, inputs, weights))) else None
+    return "ssm_conv" if has_shapes and all(map(_has_contiguous_rows, (node, inputs, weights))) else None
 
 
 def _delta_net(node: GgmlTensor) -> str | None:
@@ -263,4 +269,4 @@ def _delta_net(node: GgmlTensor) -> str | None:
     keeps_one_state = node.op_params[0] == 1
     has_result = _is_contiguous(node) and node.ne[:] == [width * heads, (tokens + width) * sequences, 1, 1]
     fits = has_keys and has_gates and has_states and keeps_one_state and has_result
-    return "gated_delta_net" if fits and all(map(_has_rows, sources)) else None
+    return "gated_delta_net" if fits and all(map(_has_contiguous_rows, sources)) else None

@@ -39,7 +39,7 @@ import numpy as np
 
 from meshd.errors import Busy
 from meshd.inference.llama_engine.kv.pool import PASS_ROWS
-from meshd.inference.marks import MAX_MARKS
+from meshd.inference.marks import MAX_BREAKPOINTS
 from meshd.inference.worker.stage import Array
 
 # A session keeps at most this many checkpoints, not counting those for draft tokens and cache breakpoints.
@@ -79,12 +79,12 @@ class StateCheckpoint:
 class _Session(Protocol):
     """A session with checkpoints.
 
-    ``checkpoints`` is sorted by position, and sessions with a common prefix share its entries. ``guesses_from`` is the
+    ``checkpoints`` is sorted by position, and sessions with a common prefix share its entries. ``first_draft_position`` is the
     position of the first draft token, if the latest pass had any.
     """
 
     checkpoints: list[StateCheckpoint]
-    guesses_from: int | None
+    first_draft_position: int | None
 
 
 def checkpoint_for(
@@ -239,7 +239,7 @@ class Sequences:
         return number
 
     @property
-    def spare_places(self) -> int:
+    def checkpoint_capacity(self) -> int:
         """The number of sequences not used by sessions, and so available for checkpoints."""
         return self._places - len(self._sessions)
 
@@ -255,7 +255,7 @@ class Sequences:
         """
         held = session.checkpoints
         if checkpoint.marked:
-            for surplus in [each for each in held if each.marked][MAX_MARKS - 1 :]:
+            for surplus in [each for each in held if each.marked][MAX_BREAKPOINTS - 1 :]:
                 surplus.marked = False
         if held and held[-1].position == checkpoint.position:
             held[-1].marked |= checkpoint.marked
@@ -302,11 +302,11 @@ class Sequences:
         if checkpoint.turn or checkpoint.brief:
             return self._least_needed([*others, session])
         chosen = self._least_needed(others)
-        is_last = self._has_place_for_each and any(each.checkpoints == [chosen] for each in others)
+        is_last = self._can_checkpoint_every_session and any(each.checkpoints == [chosen] for each in others)
         return None if chosen and (chosen.marked or is_last) and not checkpoint.marked else chosen
 
     @property
-    def _has_place_for_each(self) -> bool:
+    def _can_checkpoint_every_session(self) -> bool:
         """Whether there are enough llama.cpp sequence ids for every session to have a checkpoint.
 
         A session that shares another's checkpoints, such as a follow-up turn or a session being exported, needs no id
@@ -331,11 +331,11 @@ class Sequences:
         them.
         """
         sessions = list(self._sessions.values())
-        kept = {one for each in sessions for one in _for_rollback(each.checkpoints, each.guesses_from)}
+        kept = {one for each in sessions for one in _for_rollback(each.checkpoints, each.first_draft_position)}
         surplus = ([one for one in expendable(each.checkpoints) if one not in kept] for each in sessions)
         holders = (*givers, *(each for each in sessions if each not in givers))
         last_holder = {one: each for each in holders for one in each.checkpoints if one.marked}
-        ranked = len(givers) if self._has_place_for_each and not last_holder else len(givers) - 1
+        ranked = len(givers) if self._can_checkpoint_every_session and not last_holder else len(givers) - 1
         rest = (
             one
             for each in (*sorted(givers[:ranked], key=lambda giver: len(giver.checkpoints) < 2), *givers[ranked:])

@@ -84,5 +84,5 @@ class LlamaCopier:
                     state.log_from = rows.start + rows.n
             state.restored(end)
         except BaseException:
-            state.cut_back(start)
+            state.roll_back(start)
             raise

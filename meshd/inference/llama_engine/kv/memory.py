@@ -12,7 +12,7 @@ from typing import Protocol
 
 from meshd.errors import Busy
 from meshd.inference.llama_engine.kv.checkpoints import Sequences
-from meshd.inference.llama_engine.kv.pool import DROPPED_SEQUENCE, GRAIN, PASS_ROWS
+from meshd.inference.llama_engine.kv.pool import DROPPED_SEQUENCE, KV_CELL_GRANULARITY, PASS_ROWS
 from meshd.inference.llama_engine.kv.window_budget import WindowBudget
 from meshd.inference.llama_engine.kv.window_cache import WindowCache
 from meshd.inference.llama_engine.segment import Segments
@@ -43,7 +43,7 @@ class KvMemory:
         self._most_cells = plan.cells_in(kv_bytes, cost)
         # These sessions stop before the model's last layer, so they log their output hidden states for failover. Those
         # logs are charged separately (see `extra_log_bytes`).
-        self._front_parts = weakref.WeakSet[_Logging]()
+        self._sessions_with_logs = weakref.WeakSet[_Logging]()
         self._log_cells = 0  # The logged hidden states take as much memory as this many KV cells.
         self._lent_cells = 0  # Another engine on this node may use this much of the budget, counted in KV cells.
         # This much of the budget, counted in KV cells, is reserved for replicas of other nodes' KV caches.
@@ -83,7 +83,7 @@ class KvMemory:
 
     def count_log(self, session: _Logging) -> None:
         """Count a session's logged output hidden states against the KV budget, for as long as the session exists."""
-        self._front_parts.add(session)
+        self._sessions_with_logs.add(session)
 
     @property
     def pool_bytes(self) -> int:
@@ -115,7 +115,7 @@ class KvMemory:
         # Reset the memory lent to other engines. The worker's KV ledger will call `limit` again for the new budget.
         self._lent_cells = 0
         self._divide_budget()
-        self.keep_limit()
+        self.enforce_limit()
 
     def limit(self, limit_bytes: int, standby_bytes: int, /) -> None:
         """Limit the growth of the KV pools to ``limit_bytes``, less ``standby_bytes`` for replicated KV caches.
@@ -125,8 +125,8 @@ class KvMemory:
         lent_bytes = max(0, self.kv_bytes - limit_bytes)
         # Round down the memory given to other engines, so that the pool keeps a cell for every token of the admitted
         # sessions.
-        self._lent_cells = GRAIN * math.floor(self._grains_in(lent_bytes))
-        outside_cells = GRAIN * math.ceil(self._grains_in(lent_bytes + standby_bytes))
+        self._lent_cells = KV_CELL_GRANULARITY * math.floor(self._grains_in(lent_bytes))
+        outside_cells = KV_CELL_GRANULARITY * math.ceil(self._grains_in(lent_bytes + standby_bytes))
         self._standby_cells = outside_cells - self._lent_cells if standby_bytes else 0
         self._limit_pools()
 
@@ -136,11 +136,11 @@ class KvMemory:
         Charging that memory to the sessions is not enough to stay within the budget, because a pool does not shrink
         when a session finishes.
         """
-        cells = GRAIN * -(-self._logs_bytes // (GRAIN * self.cost.lasting_bytes))
+        cells = KV_CELL_GRANULARITY * -(-self._logs_bytes // (KV_CELL_GRANULARITY * self.cost.lasting_bytes))
         if cells != self._log_cells:
             self._log_cells = cells
             self._divide_budget()
-            self.keep_limit()
+            self.enforce_limit()
 
     def make_space(self, rows: int) -> None:
         """Prepare the KV cache for ``rows`` more tokens. This does nothing here, because a pool grows on demand."""
@@ -153,7 +153,7 @@ class KvMemory:
         for segment in self.segments.of(layers):
             segment.kv.pool.expect(tokens + max(PASS_ROWS, tokens // 4) - have)
 
-    def keep_limit(self) -> None:
+    def enforce_limit(self) -> None:
         """Shrink the pools that exceed a reduced budget, if their sessions now fit in it."""
         self._shrink_above(self._most_cells - self._log_cells)
 
@@ -176,10 +176,10 @@ class KvMemory:
     @property
     def _logs_bytes(self) -> int:
         """The total size of the logged output hidden states that are not included in the cost of KV cells."""
-        return sum(session.log_bytes for session in self._front_parts)
+        return sum(session.log_bytes for session in self._sessions_with_logs)
 
     def _grains_in(self, charge_bytes: int) -> float:
-        return self._most_cells * charge_bytes / (GRAIN * max(1, self.kv_bytes))
+        return self._most_cells * charge_bytes / (KV_CELL_GRANULARITY * max(1, self.kv_bytes))
 
     def _divide_budget(self) -> None:
         self._limit_pools()
@@ -214,7 +214,9 @@ class WindowMemory(KvMemory):
     def checkpoint_bytes(self) -> int:
         self.sequences.tidy()
         slots = self.cache.slots_before(self.cost.kept)
-        rounding_bytes = GRAIN * self.cost.lasting_bytes  # This allows for the KV pool's size being rounded up.
+        rounding_bytes = (
+            KV_CELL_GRANULARITY * self.cost.lasting_bytes
+        )  # This allows for the KV pool's size being rounded up.
         return slots * self.cost.window_bytes + rounding_bytes if slots else 0
 
     def drop_checkpoints(self, *, marks: bool) -> None:

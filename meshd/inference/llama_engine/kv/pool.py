@@ -39,7 +39,7 @@ DROPPED_SEQUENCE: Final = 0
 INITIAL_CELLS: Final = 2048
 # By default, a forward pass has at most this many tokens. The value matches llama.cpp's attention tile size.
 PASS_ROWS: Final = 64
-GRAIN: Final = 256  # llama.cpp rounds the KV cache size up to a multiple of this many cells.
+KV_CELL_GRANULARITY: Final = 256  # llama.cpp rounds the KV cache size up to a multiple of this many cells.
 UNLIMITED_CELLS: Final = 1 << 30
 _GROW_THRESHOLD: Final = 0.75  # A pool grows when more than this fraction of it is needed.
 _NEAR_LIMIT_FRACTION: Final = (
@@ -224,17 +224,17 @@ class Pool:
 
     def _size_for(self, needed: int) -> int:
         cells = max(1, int(_GROWTH_FACTOR * needed))
-        return min(cells + -cells % GRAIN, self._limit(needed))
+        return min(cells + -cells % KV_CELL_GRANULARITY, self._limit(needed))
 
     def _grown_size(self, needed: int) -> int:
         """Return the pool's next size: about double, or the limit if doubling would come close to it."""
         limit = self._limit(needed)
         doubled = 2 * min(self.cells, needed)
-        cells = max(self._size_for(needed), doubled + -doubled % GRAIN)
+        cells = max(self._size_for(needed), doubled + -doubled % KV_CELL_GRANULARITY)
         return limit if cells > _NEAR_LIMIT_FRACTION * limit else cells
 
     def _limit(self, needed: int = 1) -> int:
-        limit = min(self.most_cells, max(self.soft_limit, needed + -needed % GRAIN))
+        limit = min(self.most_cells, max(self.soft_limit, needed + -needed % KV_CELL_GRANULARITY))
         fitting = self._shape.fitting_cells()
         return min(limit, fitting) if needed <= fitting else limit
 
@@ -343,7 +343,7 @@ class Pool:
         because Llama 4's attention windows start at multiples of their length.
         """
         context, passing = self.context, self._shape.passing
-        step = min(self._shape.attention_span or GRAIN, GRAIN)
+        step = min(self._shape.attention_span or KV_CELL_GRANULARITY, KV_CELL_GRANULARITY)
         for start in range(move.own - move.own % step, move.end if move.own < move.end else 0, step):
             context.share(move.sequence, passing, max(start, move.own), min(move.end, start + step))
             context.share(DROPPED_SEQUENCE, passing, 0, 0)

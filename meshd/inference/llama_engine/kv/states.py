@@ -5,7 +5,7 @@ The classes differ in which positions a session can roll back to:
 * `LlamaState` has a plain KV cache, which can be truncated at any position.
 * `SlidingWindowState` drops the tokens outside its window, except at a few checkpoints.
 * `RecurrentState` has a state only at the session's end and at its checkpoints. After a rejected draft token,
-  `DeferringState` rolls back for free, while `RedoingState` recomputes the accepted tokens.
+  `DeferringState` rolls back for free, while `RecomputingState` recomputes the accepted tokens.
 
 `checkpoints.py` decides where checkpoints are taken. The module is single-threaded.
 """
@@ -45,14 +45,14 @@ class LlamaState:
         self.have = 0
         self.sequence: int | None = None
         # If true, llama.cpp's recurrent state includes rejected draft tokens beyond the session's length, ``have``.
-        # This happens only in a `RedoingState`.
+        # This happens only in a `RecomputingState`.
         self.overshot = False
         # The log of output hidden states starts at this position. A session restored from a replicated KV cache may
         # lack the earlier ones.
         self.log_from = 0
         # Only recurrent models use the next two attributes, but the sequence id allocator reads them on every session.
         self.checkpoints: list[StateCheckpoint] = []
-        self.guesses_from: int | None = None
+        self.first_draft_position: int | None = None
         self._memory = memory
         self._wanted = 0
         self._log: Array | None = None
@@ -87,9 +87,9 @@ class LlamaState:
 
     def truncate(self, n: int) -> None:
         if n < self.have:
-            self.cut_back(n)
+            self.roll_back(n)
 
-    def cut_back(self, n: int) -> None:
+    def roll_back(self, n: int) -> None:
         """Truncate the session to ``n`` tokens, which also removes any tokens that a failed step left behind.
 
         If the session cannot resume at position ``n``, it rolls back further.
@@ -261,7 +261,7 @@ class RecurrentState(LlamaState):
         self.have = tokens
         self.checkpoints = list(source.checkpoints)
         if tokens < source.have or source.overshot:
-            self.cut_back(tokens)
+            self.roll_back(tokens)
 
     def _checkpointed(self, end: int) -> int:
         """Return the position of the last checkpoint at or before ``end``, or 0 if there is none."""
@@ -319,7 +319,7 @@ class DeferringState(RecurrentState):
         return deferred is not None and end >= max(1, deferred.start)
 
 
-class RedoingState(RecurrentState):
+class RecomputingState(RecurrentState):
     """A session with recurrent layers that handles a rejected draft token by recomputing the accepted ones.
 
     It saves the inputs of its draft tokens. A rejection sets ``overshot``, and the next step then replays those inputs
@@ -333,7 +333,7 @@ class RedoingState(RecurrentState):
         self._drafted = DraftInputs()
 
     def before_pass(self, item: Item, *, alone: bool) -> None:
-        self.guesses_from = item.final if item.has_draft_tokens else None
+        self.first_draft_position = item.final if item.has_draft_tokens else None
         self.checkpoints = still_needed(self.checkpoints, min(item.final, item.start))
         self._keep_if_due(item.start, item, alone=alone, guesses=item.has_draft_tokens)
         if item.has_draft_tokens and item.start >= item.prompt_len:
@@ -346,7 +346,7 @@ class RedoingState(RecurrentState):
         """
         start = self._checkpointed(end)
         rows = self._drafted.between(start, end)
-        self.cut_back(start)
+        self.roll_back(start)
         return start, rows
 
     def _cut(self, sequence: int, n: int) -> None:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Final
 
 from meshd.errors import Busy
-from meshd.inference.llama_engine.kv.pool import GRAIN, Pool
+from meshd.inference.llama_engine.kv.pool import KV_CELL_GRANULARITY, Pool
 from meshd.inference.llama_engine.kv.window_cache import WindowCache
 from meshd.models.sizes.kv_budget import TokenCost
 
@@ -60,7 +60,9 @@ class WindowBudget:
         live = pool.live
         free = self._kv_bytes - (live + cells) * cost.lasting_bytes - (cache.live + slots) * cost.window_bytes
         most = max(live + cells + min(free, free // 2) // cost.lasting_bytes, live + min(cells, slots), 1)
-        pool.most_cells = min(most + -most % GRAIN, max(cost.cells_in(self._kv_bytes), GRAIN))
+        pool.most_cells = min(
+            most + -most % KV_CELL_GRANULARITY, max(cost.cells_in(self._kv_bytes), KV_CELL_GRANULARITY)
+        )
         left_bytes = self._kv_bytes - pool.most_cells * cost.lasting_bytes
         self._most_slots = max(left_bytes // cost.window_bytes, cache.live + slots)
         if cache.resident > self._most_slots:

@@ -91,7 +91,7 @@ class _Surveyor:
             if (found := next((cut for cut in cuts if self._holds(cut, layers)), None)) is not None:
                 yield found
 
-    def divided_surveys(self) -> Iterator[Survey]:
+    def sharded_surveys(self) -> Iterator[Survey]:
         """Yield a description (survey) of the unsharded model, and then a second one if sharding can be verified.
 
         The second uses a `Division`, which lets shards exchange more than one tensor per token.
@@ -214,7 +214,7 @@ def main(arguments: list[str]) -> int:
                 "this build of llama.cpp has internals that meshd does not support; `meshd install` installs one"
             )
         surveyor = _Surveyor(given.folder, *json.load(sys.stdin.buffer), own_caches=given.own_caches)
-        for survey in surveyor.divided_surveys() if given.divide else surveyor.surveys():
+        for survey in surveyor.sharded_surveys() if given.divide else surveyor.surveys():
             sys.stdout.buffer.write(msgspec.json.encode(survey) + b"\n")
             sys.stdout.flush()
     except (MeshdError, MemoryError) as error:

@@ -46,7 +46,7 @@ def traced(
     """
     sessions = 1 if own_caches else _SEQUENCES
     with contextlib.closing(Model(piece)) as model, contextlib.closing(CpuBackend(1)) as backend:
-        if fault := model.why_no_decoder:
+        if fault := model.unsupported_reason:
             raise ModelRefused(fault)
         with logged() as lines:
             context = Context(

@@ -38,7 +38,7 @@ from meshd.models.gguf.architectures import (
     layer_count,
     layout_of,
     part_metadata,
-    part_shared,
+    shard_shared_tensors,
     text_only,
 )
 from meshd.models.gguf.assistant import ASSISTANT
@@ -132,7 +132,7 @@ def cut_slice(
     if layers.end == layer_count(facts.values):
         outer |= {} if architecture_of(facts.values).uncut else _without_table(outer)
     else:
-        outer |= _stand_in_vocabulary(outer, takes_ids=division is not None and division.reads_ids(layers))
+        outer |= _placeholder_vocabulary(outer, takes_ids=division is not None and division.reads_ids(layers))
     if division is not None and layers.start:
         table = outer.pop(f"{TABLE}.weight", None)
         if table is not None and has_table(facts.values, layout):
@@ -169,14 +169,14 @@ def assistant_slice(folder: Path) -> GgufSlice:
     return GgufSlice(folder, metadata | without_tokenizer(ASSISTANT, parts), parts)
 
 
-def stand_in_slice(folder: Path, layers: LayerRange) -> GgufSlice:
+def placeholder_slice(folder: Path, layers: LayerRange) -> GgufSlice:
     """Describe a placeholder model without weights, whose KV cache has the same shape as that of ``layers``."""
     with disk_errors(folder):
         facts = read_facts(folder)
         holes = _holes(folder, facts)
     layout = BlockLayout(tuple(range(layers.start, layers.end)), range(0))
     outer = {name: hole for name, hole in holes.items() if not name.startswith("blk.")}
-    outer |= _stand_in_vocabulary(outer, takes_ids=False)
+    outer |= _placeholder_vocabulary(outer, takes_ids=False)
     parts = [*outer.values(), *_blocks(holes, {}, layout), *_shared(facts, layout)]
     return GgufSlice(folder, _metadata(facts, layout, parts), parts)
 
@@ -219,21 +219,23 @@ def _without_table(outer: Mapping[str, Part]) -> dict[str, Part]:
     """
     if "output.weight" not in outer:
         return {}
-    return {"token_embd.weight": _smallest_hole(outer["token_embd.weight"])}
+    return {"token_embd.weight": _smallest_placeholder(outer["token_embd.weight"])}
 
 
-def _smallest_hole(matrix: Part) -> Part:
+def _smallest_placeholder(matrix: Part) -> Part:
     kind = next(kind for kind in _SMALLEST_TYPES if matrix.shape[1] % BLOCKS[kind][0] == 0)
     return Part(matrix.name, kind, matrix.shape, None)
 
 
-def _stand_in_vocabulary(outer: Mapping[str, Part], *, takes_ids: bool) -> dict[str, Part]:
+def _placeholder_vocabulary(outer: Mapping[str, Part], *, takes_ids: bool) -> dict[str, Part]:
     """Return placeholder tensors without data for the token embeddings and the output head.
 
     If ``takes_ids`` is true, the full vocabulary size is kept, because llama.cpp rejects out-of-range token ids.
     """
     if takes_ids:
-        return {name: _smallest_hole(outer[name]) for name in ("token_embd.weight", "output.weight") if name in outer}
+        return {
+            name: _smallest_placeholder(outer[name]) for name in ("token_embd.weight", "output.weight") if name in outer
+        }
     return {
         name: Part(name, TYPES[kind], (PLACEHOLDER_VOCAB_SIZE, *outer[name].shape[1:]), None)
         for name, kind in (("token_embd.weight", "F16"), ("output.weight", "F16"), ("output.bias", "F32"))
@@ -251,7 +253,7 @@ def _blocks(holes: Mapping[str, Part], held: Mapping[str, Part], layout: BlockLa
 
 
 def _shared(facts: GgufFacts, layout: BlockLayout) -> Iterator[Part]:
-    for name, (kind, data) in part_shared(facts, layout).items():
+    for name, (kind, data) in shard_shared_tensors(facts, layout).items():
         yield replace(_hole(name, kind, (len(data),)), pieces=partial(iter, (data,)))
 
 

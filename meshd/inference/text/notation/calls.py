@@ -54,11 +54,11 @@ class _Layout:
 
 def format_candidates(calls: RenderedCalls) -> Iterator[ToolFormat]:
     """Yield the tool-call formats that are consistent with the rendered sample calls, the most likely one first."""
-    for guess in argument_candidates(calls.one, calls.with_strings):
-        if guess.enclosing is not None:
-            yield _of_objects(guess.form, guess.enclosing, _layout(calls, *guess.span))
-        elif 0 <= (name_at := calls.one.find(NAME_SLOT)) < guess.span[0]:
-            yield from _with_headers(calls, guess, name_at)
+    for candidate in argument_candidates(calls.one, calls.with_strings):
+        if candidate.enclosing is not None:
+            yield _of_objects(candidate.form, candidate.enclosing, _layout(calls, *candidate.span))
+        elif 0 <= (name_at := calls.one.find(NAME_SLOT)) < candidate.span[0]:
+            yield from _with_headers(calls, candidate, name_at)
 
 
 def _layout(calls: RenderedCalls, begin: int, end: int) -> _Layout:
@@ -133,11 +133,11 @@ def _object_start(fields: dict[str, Any], last: str) -> str:
     return text
 
 
-def _with_headers(calls: RenderedCalls, guess: ArgumentSyntaxCandidate, name_at: int) -> Iterator[ToolFormat]:
+def _with_headers(calls: RenderedCalls, candidate: ArgumentSyntaxCandidate, name_at: int) -> Iterator[ToolFormat]:
     """Yield the candidate formats in which a call consists of a header with the tool name, followed by the arguments."""
-    layout = _layout(calls, name_at, guess.span[1])
-    after_name = calls.one[name_at + 1 : guess.span[0]]
-    form = _forced(guess.form, layout, NAME_SLOT + after_name)
+    layout = _layout(calls, name_at, candidate.span[1])
+    after_name = calls.one[name_at + 1 : candidate.span[0]]
+    form = _forced(candidate.form, layout, NAME_SLOT + after_name)
     form, before_name = _with_opener(form, layout, calls.separator)
     # A grammar can constrain arguments only if they are JSON. A forced call therefore uses the form {"name": ...,
     # "arguments": ...}, in which models generate JSON arguments most reliably.
@@ -150,7 +150,7 @@ def _with_headers(calls: RenderedCalls, guess: ArgumentSyntaxCandidate, name_at:
     rest = pattern_of(after_name)
     if not (form.parameter and after_name.rstrip().endswith(">")):
         ends = [re.escape(end) for end in (fixed_start(form.end),) if end and form.parameter]
-        rest += r"(?=\s*+(?:" + "|".join(dict.fromkeys([guess.start, r"\{", *ends])) + "))"
+        rest += r"(?=\s*+(?:" + "|".join(dict.fromkeys([candidate.start, r"\{", *ends])) + "))"
     yield replace(form, header=named + rest)
     empty = calls.without_arguments.partition(NAME_SLOT)[2].removesuffix(layout.around[1]).removesuffix(form.closer)
     if split_start(empty, after_name)[1].strip():

@@ -65,7 +65,7 @@ class Notation:
         return " ".join((self.inner, form.opener, form.result, *form.noise))
 
 
-def learn_notation(render: Renderer, source: str) -> Notation:
+def infer_tool_format(render: Renderer, source: str) -> Notation:
     """Infer the reasoning tags and tool-call format of the template ``source``, which ``render`` executes."""
     trials = Trials(render)
     whole = trials.whole({KEYS[0]: FIRST})
@@ -92,16 +92,18 @@ class _Learner:
 
     def notation(self, known: ToolFormat | None) -> Notation:
         """Return the inferred format. ``known`` is the built-in format that matches the template, if any."""
-        thought = " ".join(self._think or ())
+        reasoning = " ".join(self._think or ())
         calls = self._rendered() if FIRST in self._whole else None
         if calls is not None:
             rows = [known] if known and known.shows != "tools" else []
-            inner = f"{thought} {calls.two} {calls.with_strings} {calls.separator}"
-            guesses = itertools.chain(rows, map(self._with_limits, format_candidates(calls)))
-            if form := self._best(self._with_noise(guess, inner, calls.separator) for guess in guesses):
+            inner = f"{reasoning} {calls.two} {calls.with_strings} {calls.separator}"
+            candidates = itertools.chain(rows, map(self._with_limits, format_candidates(calls)))
+            if form := self._best(
+                self._with_ignored_markup(candidate, inner, calls.separator) for candidate in candidates
+            ):
                 return Notation(self._think, form, inner, self._call_end)
-        form = self._with_noise(known or DESCRIBED, thought, "")
-        return Notation(self._think, None if form == DESCRIBED else form, thought)
+        form = self._with_ignored_markup(known or DESCRIBED, reasoning, "")
+        return Notation(self._think, None if form == DESCRIBED else form, reasoning)
 
     # --- rendering ----------------------------------------------------------------------------------------------------
 
@@ -145,8 +147,8 @@ class _Learner:
 
     def _begins_another_turn(self, text: str) -> bool:
         header = self._frame.header.strip().removesuffix(self._think[0] if self._think else "").strip()
-        follows_thoughts = self._think is not None and header in self._think[1]
-        return bool(header) and header in text and self._frame.ending.strip() in text and not follows_thoughts
+        follows_reasoning = self._think is not None and header in self._think[1]
+        return bool(header) and header in text and self._frame.ending.strip() in text and not follows_reasoning
 
     # --- candidate formats --------------------------------------------------------------------------------------------
 
@@ -161,7 +163,7 @@ class _Learner:
         result = next((tag for tag in tags if tag not in elsewhere), form.result)
         return replace(form, ids="any" if takes_any_id else "short", result=result)
 
-    def _with_noise(self, form: ToolFormat, inner: str, separator: str) -> ToolFormat:
+    def _with_ignored_markup(self, form: ToolFormat, inner: str, separator: str) -> ToolFormat:
         """Return ``form`` updated with the markup around the assistant's text, which the parser must strip."""
         is_addressed = form.leading is not None
         starts = [start for start in self._text_starts if start and (is_addressed or TAG.search(start))]
@@ -174,14 +176,14 @@ class _Learner:
         noise = [mark for mark in (*form.noise, *marks) if mark != form.opener]
         return replace(form, text_starts=_bounded(starts), noise=_bounded(noise))
 
-    def _best(self, guesses: Iterator[ToolFormat]) -> ToolFormat | None:
-        """Return the tool-call format in ``guesses`` that parses the most sample calls, preferring earlier ones.
+    def _best(self, candidates: Iterator[ToolFormat]) -> ToolFormat | None:
+        """Return the tool-call format in ``candidates`` that parses the most sample calls, preferring earlier ones.
 
         Returns None if no format parses even the simplest sample.
         """
         best = None
         most = 0
-        for form in guesses:
+        for form in candidates:
             marks = (form.opener, form.closer, form.bare, form.end, form.parameter_end, form.result, *form.quotes)
             if max(map(len, marks)) > _MAX_DELIMITER_CHARS or not _reads(form, *self._samples[0]):
                 continue

@@ -64,7 +64,7 @@ def fit(messages: Messages, can: Abilities, system_joint: str = _SEPARATOR) -> l
     """
     if not can.empty:
         messages = [each for each in messages if each["content"] or _calls(each) or each["role"] == "tool"]
-    instructed = _with_instructions(_instructions_in_results(messages, can), can, system_joint)
+    instructed = _merge_system_messages(_merge_system_into_results(messages, can), can, system_joint)
     turns = list(_paired(instructed, can))
     return list(_text_beside_calls(_alternating(turns, can), can)) or [_EMPTY_USER_TURN]
 
@@ -75,7 +75,7 @@ def transcript(messages: Messages) -> list[Message]:
     return [{"role": "user", "content": _SEPARATOR.join(lines)}]
 
 
-def _instructions_in_results(messages: Messages, can: Abilities) -> list[Message]:
+def _merge_system_into_results(messages: Messages, can: Abilities) -> list[Message]:
     """Merge system messages into the adjacent tool result where a separate turn would cause problems.
 
     Many templates drop all earlier reasoning at a user turn, and any extra turn would separate a call from its results.
@@ -95,7 +95,7 @@ def _instructions_in_results(messages: Messages, can: Abilities) -> list[Message
     return [*turns, *held]
 
 
-def _with_instructions(messages: Messages, can: Abilities, system_joint: str) -> list[Message]:
+def _merge_system_messages(messages: Messages, can: Abilities, system_joint: str) -> list[Message]:
     """Merge system and developer messages into the adjacent user turn if the template lacks their role."""
     leading = list(itertools.takewhile(lambda each: each["role"] in _SYSTEM_ROLES, messages))
     rest = list(messages[len(leading) :])
@@ -161,8 +161,8 @@ def _text_beside_calls(messages: Messages, can: Abilities) -> Iterator[Message]:
         if can.text_with_call or not _calls(message) or not message["content"]:
             yield message
         elif can.past_call_reasoning or (can.call_reasoning and at > answered):
-            thought = _SEPARATOR.join(filter(None, (message.get(REASONING), message["content"])))
-            yield {**message, "content": "", REASONING: thought}
+            reasoning = _SEPARATOR.join(filter(None, (message.get(REASONING), message["content"])))
+            yield {**message, "content": "", REASONING: reasoning}
         else:
             yield {"role": "assistant", "content": message["content"]}
             yield from [] if can.text_before_call else [_EMPTY_USER_TURN]

@@ -21,7 +21,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from meshd.errors import CallerError
-from meshd.inference.text.notation.learning import learn_notation
+from meshd.inference.text.notation.learning import infer_tool_format
 from meshd.inference.text.notation.think_tags import opened_tags
 from meshd.inference.text.text import EFFORTS, TemplateFacts
 from meshd.inference.text.tool_formats import THINK_TAGS
@@ -93,8 +93,8 @@ class ChatTemplate:
         self._arguments_as_text = False
         self._calls_without_content = False
         self._find_default_variables()
-        self._find_spelling()
-        self.notation = learn_notation(self._tried, source)
+        self._detect_message_shape()
+        self.notation = infer_tool_format(self._tried, source)
         tags = self.notation.think
         variables = self._jinja.variables - {"messages", "add_generation_prompt", "tools", *self._special}
         self.facts = TemplateFacts(variables, thinks=tags is not None, think_tags=tags or THINK_TAGS[0])
@@ -210,7 +210,7 @@ class ChatTemplate:
             if not self._shows(talk):
                 blank[name] = ""
 
-    def _find_spelling(self) -> None:
+    def _detect_message_shape(self) -> None:
         """Detect which roles need their content as a list of parts, and which message key holds reasoning."""
         answer = {**_PROBE_MESSAGES["R"], "content": _CONTINUATION_MARKER}
         self._needs_reasoning = not self._shows("uau") and _CONTINUATION_MARKER in self._tried(
@@ -220,14 +220,14 @@ class ChatTemplate:
             if not self._shows(talk):
                 self._in_parts |= {role}
                 self._in_parts -= set() if self._shows(talk) else {role}
-        self._find_call_spelling()
+        self._detect_tool_call_shape()
         for self._reasoning_key in _REASONING_KEYS:
             texts = (self._tried(_probe_chat(talk), _tools_of(talk), closed=False) for talk in ("urt", "uR"))
             if any(_PROBE_MESSAGES["r"][REASONING] in text and not _PRINTED_PART.search(text) for text in texts):
                 return
         self._reasoning_key = REASONING
 
-    def _find_call_spelling(self) -> None:
+    def _detect_tool_call_shape(self) -> None:
         """Detect whether the template needs a tool call's arguments as a JSON string, or the message's content as null."""
         for self._calls_without_content, self._arguments_as_text in itertools.product((False, True), repeat=2):
             if self._shows("uct"):
@@ -305,11 +305,11 @@ class ChatTemplate:
             message = {**message, "tool_calls": [_with_json_text(call) for call in calls]}
         if calls and self._calls_without_content:
             message = {**message, "content": message["content"] or None}
-        text, thought = {"type": "text", "text": message["content"]}, message.get(REASONING)
-        if thought and self._reasoning_key == _REASONING_IN_CONTENT:
-            return {**message, "content": [{"type": "thinking", "thinking": thought}, text]}
-        if thought:
-            message = {**message, self._reasoning_key: thought}
+        text, reasoning = {"type": "text", "text": message["content"]}, message.get(REASONING)
+        if reasoning and self._reasoning_key == _REASONING_IN_CONTENT:
+            return {**message, "content": [{"type": "thinking", "thinking": reasoning}, text]}
+        if reasoning:
+            message = {**message, self._reasoning_key: reasoning}
         elif self._needs_reasoning and message["role"] == "assistant":
             message = {**message, REASONING: ""}
         return {**message, "content": [text]} if message["role"] in self._in_parts else message

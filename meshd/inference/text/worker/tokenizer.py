@@ -218,8 +218,8 @@ class IdsOnly:
         self.eos_ids = frozenset(config_end_ids(folder))
         self.sampling = _sampling(folder)
         of_gguf = library_vocabulary(folder) is not None
-        cure = "pull another GGUF of it or its checkpoint" if of_gguf else "add its tokenizer.json and pull it again"
-        self.fault = f"this model cannot read text ({cause}): send token ids (tokens), or {cure}"
+        remedy = "pull another GGUF of it or its checkpoint" if of_gguf else "add its tokenizer.json and pull it again"
+        self.fault = f"this model cannot read text ({cause}): send token ids (tokens), or {remedy}"
 
     def encode(self, *_text: object, **_options: object) -> list[int]:
         raise CallerError(self.fault, param="prompt")

@@ -183,7 +183,7 @@ class WorkerLink:
         self._on_end()
 
 
-def for_daemon(error: Exception) -> MeshdError:
+def to_error_reply(error: Exception) -> MeshdError:
     """Convert an exception to the error reply for a call. An unexpected exception also logs its traceback."""
     if isinstance(error, MeshdError):
         return error

@@ -137,7 +137,7 @@ class WorkerCopies:
         if source and ask.move:
             self._sessions.rename(ask.source, ask.session, ask.layers)
         kept = start if source is None else end if ask.move else 0
-        takeover = ask.source == ask.session
+        failover = ask.source == ask.session
         state = self._sessions.open(
             ask.session,
             ask.layers,
@@ -145,11 +145,11 @@ class WorkerCopies:
             n=end - kept,
             reserve_tokens=ask.reserve_tokens,
             now=now,
-            takeover=takeover,
+            failover=failover,
         ).state
         if source is None and copy is not None:
             expected = max(end, ask.prompt_len) - start
-            if self._ledger.pool_crowds_copies:
+            if self._ledger.pool_growth_evicts_replicas:
                 with spooled(copy.rows(ask.layers, start, end), self._folder) as parts:
                     self.store.end(ask.source, keep=False)
                     copy = None
@@ -159,7 +159,7 @@ class WorkerCopies:
             else:
                 self._ledger.expect(ask.layers, expected)
                 self._write(state, copy, ask.layers, start, end)
-            self.store.restored(ask.source, end, takeover=takeover)
+            self.store.restored(ask.source, end, failover=failover)
         elif source is not None and not ask.move:
             state.copy_from(source.state, end)
         self._sessions.touch(ask.session, ask.layers, now)

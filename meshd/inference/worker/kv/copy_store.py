@@ -357,14 +357,14 @@ class CopyStore:
             del self.copies[session]
             self._ledger.release(self._accounts.pop(session))
 
-    def restored(self, session: SessionId, end: int, *, takeover: bool) -> None:
+    def restored(self, session: SessionId, end: int, *, failover: bool) -> None:
         """Update the memory accounting after a session was restored up to ``end`` from its replicated KV cache.
 
         This does nothing if the cache was evicted during the restore.
         """
         if copy := self.copies.get(session):
             copy.drop_before(end if copy.is_passing else 0)
-            self._book(session, Use.RESTORED_COPY if takeover else None)
+            self._book(session, Use.RESTORED_COPY if failover else None)
 
     def drop_restored(self) -> None:
         """Discard the replicated KV caches whose sessions have been restored."""

@@ -36,7 +36,7 @@ from meshd.vocabulary import LayerRange
 IDLE_S: Final = 10.0  # A session may be evicted after this long without a step.
 # A cached chat counts as live, meaning likely to continue, for this long after its last use. Memory stays reserved for
 # KV replication for the same time.
-LIVE_S: Final = 900.0
+LIVE_CHAT_TTL_S: Final = 900.0
 LIVE_CHATS: Final = 8  # A chat with only one turn counts as live only while it is among this many most recent chats.
 # This many slots for recurrent state checkpoints are kept available for the end of the prompt being prefilled.
 _TURN_CHECKPOINTS: Final = 3
@@ -135,7 +135,7 @@ class KvLedger:
         # whenever a chat gets a second turn.
         self._one_off_bytes = 0
         self._shrink_is_due = False
-        self._pool_limit = PoolLimit(budget_bytes, LIVE_S) if pool and not borrows else None
+        self._pool_limit = PoolLimit(budget_bytes, LIVE_CHAT_TTL_S) if pool and not borrows else None
         self._applied_limit_bytes = budget_bytes
         if pool is not None:
             pool.before_pass = self._fit_checkpoints
@@ -212,10 +212,10 @@ class KvLedger:
     @property
     def copy_space_bytes(self) -> int:
         """The bytes that are available for replicated KV without any eviction."""
-        return min(self.free_bytes, self._beside_pool())
+        return min(self.free_bytes, self._bytes_left_after_pool())
 
     @property
-    def pool_crowds_copies(self) -> bool:
+    def pool_growth_evicts_replicas(self) -> bool:
         """Whether growing the KV pool, to as much as twice its contents, would evict replicated KV caches.
 
         This applies only to an engine that runs from disk.
@@ -243,7 +243,7 @@ class KvLedger:
         First turns are excluded while one-off requests flood the cache.
         """
         first_turns = 0 if self._is_flooded else LIVE_CHATS
-        recent = takewhile(lambda each: self.now < each.used_at + LIVE_S, reversed(self._cached_by_age()))
+        recent = takewhile(lambda each: self.now < each.used_at + LIVE_CHAT_TTL_S, reversed(self._cached_by_age()))
         chats = (each for each in recent if not each.is_side_request)
         return [each for rank, each in enumerate(chats) if each.is_chat or rank < first_turns]
 
@@ -253,7 +253,7 @@ class KvLedger:
         # While the budget is shared with an engine that runs from disk, entries are evicted long before it is full. A
         # few evictions are therefore tolerated before they count as a flood.
         tolerated_bytes = 0 if self.reserve == NO_RESERVE else self.budget_bytes // _SPACE_DIVISOR
-        return self.now < self._one_off_at + LIVE_S and self._one_off_bytes > tolerated_bytes
+        return self.now < self._one_off_at + LIVE_CHAT_TTL_S and self._one_off_bytes > tolerated_bytes
 
     def _protected_chats(self) -> set[Account]:
         """Return the most recent multi-turn chats, up to half of the budget. Single-turn chats are evicted before them.
@@ -269,7 +269,7 @@ class KvLedger:
             total_bytes += chat.size_bytes
         return protected
 
-    def _beside_pool(self) -> int:
+    def _bytes_left_after_pool(self) -> int:
         """Return the bytes left after the KV pool and the replicated KV caches.
 
         For an engine that runs from disk, the small initial pool counts as runtime memory and is not subtracted.
@@ -279,19 +279,19 @@ class KvLedger:
         occupied_bytes = self.occupied_bytes if self.borrows and pool_bytes and self.total(Use.SESSION) else 0
         return self.space_bytes - occupied_bytes - pool_bytes - self.total(*COPIES)
 
-    def _beside_takeover(self) -> int:
+    def _bytes_left_after_failover(self) -> int:
         """Return the bytes that would remain if the largest replicated session failed over to this worker."""
         largest_bytes = 0 if self.borrows else max((each.size_bytes for each in self._of(Use.COPY)), default=0)
         return self.space_bytes - self.total(Use.SESSION, Use.COPY) - largest_bytes
 
     # --- reservations -------------------------------------------------------------------------------------------------
 
-    def reserve_session(self, account: Account, size_bytes: int, since: float, *, takeover: bool = False) -> bool:
+    def reserve_session(self, account: Account, size_bytes: int, since: float, *, failover: bool = False) -> bool:
         """Reserve a total of ``size_bytes`` for a session.
 
         Return False, without evicting, if active sessions leave too little.
 
-        ``since`` is the time of the conversation's previous turn. ``takeover`` marks a failover. Other sessions may be
+        ``since`` is the time of the conversation's previous turn. ``failover`` marks a failover. Other sessions may be
         failing over too, so replicated KV is then evicted last.
         """
         sessions = self._of(Use.SESSION)
@@ -303,7 +303,7 @@ class KvLedger:
         self.book(account, size_bytes)
         victims = ((each, Loss.STATE) for each in idle)
         self._evict(lambda: self.total(Use.SESSION) - self.budget_bytes, victims, EvictionCause.SESSION)
-        self.settle(EvictionCause.SESSION, since, takeover=takeover, before_prefill=is_new)
+        self.settle(EvictionCause.SESSION, since, failover=failover, before_prefill=is_new)
         return True
 
     def reserve_copy(self, more_bytes: int, account: Account | None = None) -> bool:
@@ -319,19 +319,21 @@ class KvLedger:
 
         def lacking_bytes() -> int:
             beside_chats = self.space_bytes - self.kept_bytes - self.total(Use.COPY)
-            return more_bytes - min(beside_chats, self._beside_takeover())
+            return more_bytes - min(beside_chats, self._bytes_left_after_failover())
 
         self._evict(lacking_bytes, self._order(Use.COPY, gently=True), EvictionCause.COPY)
         if lacking_bytes() > 0:
             return False
         self._set_aside(self.total(Use.COPY) + more_bytes)
-        if self._pool and self._beside_pool() < more_bytes:
+        if self._pool and self._bytes_left_after_pool() < more_bytes:
             excess_bytes = self._pool.pool_bytes + self._standby_bytes - self.space_bytes
             is_oversized = 2 * excess_bytes > self.space_bytes // _SPACE_DIVISOR
             self._shrink_is_due |= is_oversized or self.borrows
             self.rest()
-        self._evict(lambda: more_bytes - self._beside_pool(), self._order(*COPIES, gently=True), EvictionCause.COPY)
-        if self._beside_pool() >= more_bytes:
+        self._evict(
+            lambda: more_bytes - self._bytes_left_after_pool(), self._order(*COPIES, gently=True), EvictionCause.COPY
+        )
+        if self._bytes_left_after_pool() >= more_bytes:
             self._evict(lambda: more_bytes - self.free_bytes, self._order(gently=True), EvictionCause.COPY)
         return more_bytes <= self.copy_space_bytes
 
@@ -383,7 +385,7 @@ class KvLedger:
         why: EvictionCause = EvictionCause.LIMIT,
         since: float = math.inf,
         *,
-        takeover: bool = False,
+        failover: bool = False,
         before_prefill: bool = False,
     ) -> None:
         """Evict until everything fits its memory limit, and update the KV pool's limits.
@@ -396,18 +398,18 @@ class KvLedger:
             may_fall = before_prefill or not self.total(Use.SESSION)
             self._pool_limit.update(self._demand_on(self._pool), self.now, may_fall=may_fall)
         if self._standby_bytes:
-            sizes = self._standby_sizes(_POOL_SLACK[0]) if self.now < self._copied_at + LIVE_S else []
+            sizes = self._standby_sizes(_POOL_SLACK[0]) if self.now < self._copied_at + LIVE_CHAT_TTL_S else []
             self._standby_bytes = min(self._standby_bytes, max(sizes, default=0))
         if (limit_bytes := self.cache_limit) is not None:
             self._evict(
                 lambda: self.total(*CACHED) - limit_bytes, self._order(*CACHED, since=since), EvictionCause.LIMIT
             )
-        if self.total(Use.COPY) and not takeover:
-            self._evict(lambda: -self._beside_takeover(), self._order(Use.COPY), why)
+        if self.total(Use.COPY) and not failover:
+            self._evict(lambda: -self._bytes_left_after_failover(), self._order(Use.COPY), why)
         if self._over_pool_limit() > 0 and self._pool:
             stale = self._order(*CACHED, since=since, gently=True)
             self._evict(lambda: self._over_pool_limit() + self.space_bytes // _SPACE_DIVISOR, stale, why)
-        self._evict(lambda: -self.free_bytes, self._order(since=since, takeover=takeover), why)
+        self._evict(lambda: -self.free_bytes, self._order(since=since, failover=failover), why)
         if self._pool:
             self._limit_pool(self._pool)
             self.fit_copies()
@@ -440,7 +442,7 @@ class KvLedger:
 
         This touches no state inside the pool, so it is safe to call while the pool grows.
         """
-        self._evict(lambda: -self._beside_pool(), self._order(*COPIES), EvictionCause.SESSION)
+        self._evict(lambda: -self._bytes_left_after_pool(), self._order(*COPIES), EvictionCause.SESSION)
 
     def _fit_checkpoints(self) -> None:
         """Evict cached data until the sliding-window checkpoints fit.
@@ -466,13 +468,13 @@ class KvLedger:
         return self.total(Use.SESSION, *CACHED) + self._standby_bytes - self.space_bytes
 
     def _order(
-        self, *uses: Use, since: float = math.inf, gently: bool = False, takeover: bool = False
+        self, *uses: Use, since: float = math.inf, gently: bool = False, failover: bool = False
     ) -> Iterator[tuple[Account, Loss]]:
         """Yield eviction candidates in the categories ``uses`` (by default all except sessions), cheapest first.
 
         ``gently`` stops before active replicated KV caches and live chats. Chats that were used after ``since`` are
         assumed to take turns with the requesting chat. The most recent of them is evicted first, because the oldest
-        will be needed next. During a failover (``takeover``), active and recently ended replicated KV caches are
+        will be needed next. During a failover (``failover``), active and recently ended replicated KV caches are
         evicted last, because other requests may need them.
         """
         accounts = self._of(*(uses or (*CACHED, *COPIES, Use.CHECKPOINTS)))
@@ -484,7 +486,7 @@ class KvLedger:
         cached = [each for each in accounts if each.use is Use.CACHED and not each.is_side_request]
         overdue = [each for each in cached if each.used_at < since]
         stale = [each for each in overdue if each not in live]
-        orphans = [each for each in ended if takeover and self.now < each.used_at + _FAILOVER_GRACE_S]
+        orphans = [each for each in ended if failover and self.now < each.used_at + _FAILOVER_GRACE_S]
         cheap = sorted((each for each in (*stale, *ended) if each not in orphans), key=lambda each: each.used_at)
 
         yield from ((each, Loss.STATE) for each in copies if each.use is Use.RESTORED_COPY)
@@ -502,11 +504,11 @@ class KvLedger:
         chats += sorted(latest_first, key=lambda each: each.is_chat)
         chats.sort(key=lambda each: each in live)
         yield from ((each, Loss.STATE) for each in accounts if each.use is Use.CONTINUED)
-        yield from ((each, Loss.STATE) for each in running if not takeover)
+        yield from ((each, Loss.STATE) for each in running if not failover)
         if self._checkpoints in accounts:
             yield from ((self._checkpoints, loss) for loss in (Loss.SLACK, Loss.MARKS, Loss.MARKS))
         yield from ((each, Loss.STATE) for each in chats)
-        yield from ((each, Loss.STATE) for each in (*orphans, *running) if takeover)
+        yield from ((each, Loss.STATE) for each in (*orphans, *running) if failover)
 
     def _evict(self, missing: Callable[[], int], order: Iterator[tuple[Account, Loss]], why: EvictionCause) -> None:
         while (missing_bytes := missing()) > 0 and (victim := next(order, None)):
@@ -525,9 +527,9 @@ class KvLedger:
 
     def _count_one_off(self, account: Account, lost_bytes: int) -> None:
         """Record that a chat was evicted after only one turn, which is a sign that one-off requests are flooding the cache."""
-        if self.now >= account.used_at + LIVE_S:
+        if self.now >= account.used_at + LIVE_CHAT_TTL_S:
             return
-        if self.now >= self._one_off_at + LIVE_S:
+        if self.now >= self._one_off_at + LIVE_CHAT_TTL_S:
             self._one_off_bytes = 0
         was_flooded = self._is_flooded
         self._one_off_at = max(self._one_off_at, account.used_at)

@@ -61,7 +61,7 @@ class PoolDemand:
         """Return the size in memory of a KV pool that holds ``charge_bytes`` of the KV budget."""
         return self.fixed_bytes + charge_bytes * (self.budget_bytes - self.fixed_bytes) // max(1, self.budget_bytes)
 
-    def beside_copies(self, sessions_bytes: float) -> int:
+    def capacity_after_replication(self, sessions_bytes: float) -> int:
         """Return the pool capacity that remains after reserving memory to replicate ``sessions_bytes`` of sessions."""
         return self.capacity_of(self.budget_bytes - self.reserve.beside(int(sessions_bytes)))
 
@@ -105,15 +105,15 @@ class PoolLimit:
             self._largest_session.observe(max(demand.session_sizes), now)
         kept_bytes = self._kept.value
         choices = (self._all_sessions.value, self._largest_session.value)
-        copied_bytes = next((size for size in choices if demand.beside_copies(size) >= kept_bytes), 0)
-        most_bytes = demand.beside_copies(copied_bytes)
+        copied_bytes = next((size for size in choices if demand.capacity_after_replication(size) >= kept_bytes), 0)
+        most_bytes = demand.capacity_after_replication(copied_bytes)
         # By default, divide the spare memory equally between chats and replicated KV. Chats get more only if
         # replication keeps its headroom and no recent session was too long to replicate, since shorter ones may follow
         # such a session.
         ceiling_bytes = (kept_bytes + most_bytes) // 2
         was_too_long = bool(demand.reserve.ratio) and self._largest_session.value > copied_bytes
         if not was_too_long:
-            ceiling_bytes = max(ceiling_bytes, demand.beside_copies(_COPY_HEADROOM * copied_bytes))
+            ceiling_bytes = max(ceiling_bytes, demand.capacity_after_replication(_COPY_HEADROOM * copied_bytes))
         ceiling_bytes = min(ceiling_bytes, demand.budget_bytes)
         floor_bytes = min(_CHAT_HEADROOM * kept_bytes, ceiling_bytes)
 
@@ -124,8 +124,8 @@ class PoolLimit:
 
         limit_bytes = min(self.limit_bytes, demand.budget_bytes)
         is_too_low = limit_bytes < kept_bytes or target_bytes >= min(_MIN_RISE * limit_bytes, demand.budget_bytes)
-        crowds_held_copies = limit_bytes > vacant_bytes and limit_bytes >= target_bytes + step_bytes
-        is_too_high = limit_bytes > most_bytes or crowds_held_copies
+        displaces_held_replicas = limit_bytes > vacant_bytes and limit_bytes >= target_bytes + step_bytes
+        is_too_high = limit_bytes > most_bytes or displaces_held_replicas
         self.limit_bytes = target_bytes if is_too_low or (is_too_high and may_fall) else limit_bytes
 
         could_fall = self.limit_bytes >= floor_bytes + step_bytes

@@ -17,7 +17,7 @@ from typing import Any, Final, Generic, cast
 from meshd.errors import Busy
 from meshd.inference.misses import EvictionCause
 from meshd.inference.prefix import Prefix
-from meshd.inference.worker.kv.ledger import LIVE_S, Account, KvLedger, Loss, Use
+from meshd.inference.worker.kv.ledger import LIVE_CHAT_TTL_S, Account, KvLedger, Loss, Use
 from meshd.inference.worker.kv.quotes import quotes
 from meshd.inference.worker.state import SharingState, ShrinkingState, StateT, most_tokens
 
@@ -182,7 +182,7 @@ class PrefixCache(Generic[StateT]):
         """
         earlier = [each for each in self._entries if prefix.tokens > each.whole.tokens and prefix.replaces(each.prefix)]
         for entry in earlier:
-            self._date(entry, min(entry.account.used_at, self._ledger.now - LIVE_S))
+            self._date(entry, min(entry.account.used_at, self._ledger.now - LIVE_CHAT_TTL_S))
 
     def _date(self, entry: CachedState[StateT], used_at: float) -> None:
         entry.account.used_at = used_at

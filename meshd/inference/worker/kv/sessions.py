@@ -161,7 +161,7 @@ class Sessions(Generic[StateT]):
         n: int,
         reserve_tokens: int,
         now: float,
-        takeover: bool = False,
+        failover: bool = False,
     ) -> WorkerSession[StateT]:
         """Return the session, truncated to ``start`` tokens and with space for ``n`` more. Raises NeedRows or Busy."""
         found = self.get(session, layers)
@@ -171,9 +171,9 @@ class Sessions(Generic[StateT]):
         if start > (have := found.state.have if found else 0):
             raise NeedRows(have)
         if found is None:
-            found = self._admit((session, layers), max(start + n, reserve_tokens), now, takeover=takeover)
+            found = self._admit((session, layers), max(start + n, reserve_tokens), now, failover=failover)
         elif start + n > found.tokens:
-            self._grow(found, start + n, now, takeover=takeover)
+            self._grow(found, start + n, now, failover=failover)
         found.account.used_at = now
         self._table.move_to_end((session, layers))
         found.state.truncate(start)
@@ -249,7 +249,7 @@ class Sessions(Generic[StateT]):
             self._prompts.pop(key, None)
         return [session for session, _ in gone]
 
-    def _admit(self, key: _Key, tokens: int, now: float, *, takeover: bool = False) -> WorkerSession[StateT]:
+    def _admit(self, key: _Key, tokens: int, now: float, *, failover: bool = False) -> WorkerSession[StateT]:
         session, layers = key
         ledger = self.ledger
         ledger.now = now
@@ -257,7 +257,7 @@ class Sessions(Generic[StateT]):
         made = WorkerSession(layers, self._new(layers), tokens, since)
         made.account = Account(Use.SESSION, partial(self._give_up, key), now, session)
         charge = made.state.bytes_for(tokens)
-        if not ledger.reserve_session(made.account, charge, since, takeover=takeover):
+        if not ledger.reserve_session(made.account, charge, since, failover=failover):
             free_bytes = max(0, ledger.budget_bytes - ledger.total(Use.SESSION))
             raise Busy(
                 f"no room: {tokens} tokens of {layers} take {charge >> 20} MB,"
@@ -267,7 +267,7 @@ class Sessions(Generic[StateT]):
         self._table[key] = made
         return made
 
-    def _grow(self, found: WorkerSession[StateT], tokens: int, now: float, *, takeover: bool) -> None:
+    def _grow(self, found: WorkerSession[StateT], tokens: int, now: float, *, failover: bool) -> None:
         ledger = self.ledger
         ledger.now = now
         granted = tokens + (found.tokens - tokens) % GROW_TOKENS
@@ -275,7 +275,7 @@ class Sessions(Generic[StateT]):
             granted = max(tokens, most_tokens(found.state, ledger.budget_bytes))
         charge = found.state.bytes_for(granted)
         needs_more = charge > found.account.size_bytes
-        if needs_more and not ledger.reserve_session(found.account, charge, found.since, takeover=takeover):
+        if needs_more and not ledger.reserve_session(found.account, charge, found.since, failover=failover):
             raise Busy(f"full: no memory for more than {found.tokens} tokens of this session")
         found.tokens = granted
         found.state.reserve(granted)

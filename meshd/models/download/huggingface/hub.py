@@ -65,7 +65,9 @@ SMALL_FILES: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES)
 # A download fails after this many consecutive attempts without progress, which is enough to outlast a ten-minute
 # network outage.
 ATTEMPTS = 25
-FEW_ATTEMPTS: Final = 5  # This lower limit on attempts applies to errors that are unlikely to go away.
+MAX_ATTEMPTS_ON_PERSISTENT_ERROR: Final = (
+    5  # This lower limit on attempts applies to errors that are unlikely to go away.
+)
 PAUSE_S = 1.0  # This is the delay before the first retry. It doubles with each attempt, up to `LONGEST_PAUSE_S`.
 LONGEST_PAUSE_S: Final = 30.0
 TIMEOUT_S = 20.0  # A request times out after this long without receiving a byte.
@@ -411,7 +413,7 @@ class HubRepository:
             ) from error
         if asked_s is not None:
             self._warn(f"{self.endpoint} asks to wait {pause_s:.0f} s: too many requests")
-        elif failures % FEW_ATTEMPTS == 1:
+        elif failures % MAX_ATTEMPTS_ON_PERSISTENT_ERROR == 1:
             host = storage_host(error, self.endpoint)
             server = f"the storage host {host}" if host else "the model hub"
             self._warn(f"{server} does not answer ({error_line(error, from_hub=not host)}); trying again")
@@ -426,7 +428,7 @@ class HubRepository:
         has_worked = storage_host(error, self.endpoint) in self._working_hosts
         is_overloaded = status_of(error) in TRANSIENT_STATUSES
         is_worth_waiting = (has_worked and is_transient(error)) or (is_overloaded and not self._optional)
-        return ATTEMPTS if is_worth_waiting else min(ATTEMPTS, FEW_ATTEMPTS)
+        return ATTEMPTS if is_worth_waiting else min(ATTEMPTS, MAX_ATTEMPTS_ON_PERSISTENT_ERROR)
 
     def _cause(self, error: Exception) -> str:
         """Describe a failed request. The text names the storage host (CDN) if the request failed after a redirect to it."""

@@ -142,7 +142,7 @@ class ScatteredDownload:
         return sum(extent.size_bytes for extent in self._lacking())
 
     @property
-    def lacking_beside_layers_bytes(self) -> int:
+    def missing_non_tensor_bytes(self) -> int:
         """Return the number of bytes still to be written to this disk if other devices store the layers."""
         return sum(extent.size_bytes for extent in self._lacking() if not extent.tensor)
 
@@ -171,7 +171,7 @@ class ScatteredDownload:
 
         hashes: dict[str, str] = {}
         for remote, extents in parts.items():
-            proven = self._proven_before(remote, extents) if elsewhere else None
+            proven = self._earlier_verification(remote, extents) if elsewhere else None
             if proven is None:
                 proven = self._prove(remote, extents, layers, advance)
             else:
@@ -207,7 +207,7 @@ class ScatteredDownload:
         self.checksums += hashes.values()
         return VerifiedFile({name: own.hexdigest() for name, own in hashes.items()}, excerpts)
 
-    def _proven_before(self, remote: RemoteFile, extents: Sequence[_Extent]) -> VerifiedFile | None:
+    def _earlier_verification(self, remote: RemoteFile, extents: Sequence[_Extent]) -> VerifiedFile | None:
         """Return the record of a remote file's earlier verification, if all of its data is still stored."""
         proven = VerifiedFile.read(self._proof(remote))
         if proven is None or not all(extent.is_held for extent in extents):

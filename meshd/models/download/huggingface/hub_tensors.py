@@ -46,7 +46,7 @@ class TensorLocation:
     end: int
 
 
-def find_places(repository: HubRepository, tag: str, scratch: Path) -> dict[str, TensorLocation]:
+def locate_tensors(repository: HubRepository, tag: str, scratch: Path) -> dict[str, TensorLocation]:
     """Return each tensor's location by its stored name. ``tag`` selects a GGUF, or the checkpoint if it is empty."""
     if tag:
         found = open_hub_gguf(repository, tag, scratch)
@@ -138,7 +138,9 @@ def fetch_layers(
         wanted.append(replace(place, start=place.start + tensor.have_bytes))
     done, total = 0, sum(place.end - place.start for place in wanted)
     try:
-        for place, piece in read_places(repository, sorted(wanted, key=lambda place: (place.file.name, place.start))):
+        for place, piece in read_tensor_ranges(
+            repository, sorted(wanted, key=lambda place: (place.file.name, place.start))
+        ):
             shard.write(place.name, have[place.name], piece)
             have[place.name] += len(piece)
             done += len(piece)
@@ -161,7 +163,9 @@ def fetch_tensors(repository: HubRepository, found: HubGguf, tensors: Sequence[G
     return replace(found.model, tensors=tuple(local.get(tensor.name, tensor) for tensor in found.model.tensors))
 
 
-def read_places(repository: HubRepository, places: Sequence[TensorLocation]) -> Iterator[tuple[TensorLocation, bytes]]:
+def read_tensor_ranges(
+    repository: HubRepository, places: Sequence[TensorLocation]
+) -> Iterator[tuple[TensorLocation, bytes]]:
     """Yield the bytes of each range in ``places``, in order.
 
     The data is unverified. The caller must check it against a manifest, or call the repository's `prove`.

@@ -168,7 +168,7 @@ def test_guesses_are_taken_back_without_a_replay(stage, width, own_graphs, monke
 
 class Reader:
     def __init__(self, sequences, prompt_len, end, marks=()):
-        self.checkpoints, self.guesses_from = [], None
+        self.checkpoints, self.first_draft_position = [], None
         sequences.assign(self)
         for start in sorted({*range(0, end, 64), prompt_len}):
             if start in marks:

@@ -86,7 +86,7 @@ class _ReadAhead:
         self, start: Callable[[Stripe, int, Array], _Loading], shelves: dict[Stripe, _StripeCache], slot_bytes: int
     ) -> None:
         self._start = start
-        self._shelves = shelves
+        self._stripe_caches = shelves
         self._free_slots = [lazy_zeros(slot_bytes) for _ in range(PREFETCH_CHUNKS)]
         self._slot_in_use: Array | None = None
         self._wanted: Iterator[tuple[Stripe, int]] = iter(())
@@ -123,7 +123,7 @@ class _ReadAhead:
             if has_slot:
                 self._free_slots.append(loading.buffer)
             if loading.done.cancel() and not has_slot:
-                self._shelves[stripe].kept.pop(matrix, None)
+                self._stripe_caches[stripe].kept.pop(matrix, None)
         wait([loading.done for _, _, loading, _ in self._coming if not loading.done.done()])
         self._coming.clear()
         self._wanted = iter(())
@@ -150,7 +150,7 @@ class _ReadAhead:
 
         Returns None if the cache has no space for it.
         """
-        shelf = self._shelves[stripe]
+        shelf = self._stripe_caches[stripe]
         if matrix not in shelf.kept:
             oldest = next(iter(shelf.kept), None)
             if len(shelf.kept) < shelf.quota:
@@ -172,13 +172,13 @@ class WeightCache:
     def __init__(self, load: Load, largest_bytes: int) -> None:
         self._load = load
         self._readers = ThreadPoolExecutor(READERS, "reader")
-        self._shelves: dict[Stripe, _StripeCache] = {}
+        self._stripe_caches: dict[Stripe, _StripeCache] = {}
         # Only weights that a pass has actually used get cache space, because requests may use only some of the layers.
         self._used_dense: dict[Stripe, None] = {}
         self._used_experts: dict[Stripe, None] = {}
         self._space_bytes = 0
-        self._dense = _ReadAhead(self._start, self._shelves, largest_bytes)
-        self._experts = _ReadAhead(self._start, self._shelves, largest_bytes)
+        self._dense = _ReadAhead(self._start, self._stripe_caches, largest_bytes)
+        self._experts = _ReadAhead(self._start, self._stripe_caches, largest_bytes)
         # These dense (non-expert) weights are prefetched in this order, repeating for every pass.
         self._order: Sequence[Stripe] = ()
         self._taken = 0  # The current forward pass has consumed this many entries of `_order`.
@@ -192,7 +192,7 @@ class WeightCache:
 
     def begin_pass(self, dense: Sequence[Stripe], experts: Sequence[Stripe]) -> None:
         """Start a forward pass that reads all ``dense`` weights in order, and may read any of the ``experts`` weights."""
-        if not all(stripe in self._shelves for stripe in itertools.chain(dense, experts)):
+        if not all(stripe in self._stripe_caches for stripe in itertools.chain(dense, experts)):
             self._used_dense |= dict.fromkeys(dense)
             self._used_experts |= dict.fromkeys(experts)
             self._allot()
@@ -213,7 +213,7 @@ class WeightCache:
         """
         self._experts.stop()
         for stripe in itertools.chain.from_iterable(products):
-            kept = self._shelves[stripe].kept
+            kept = self._stripe_caches[stripe].kept
             for expert in kept.keys() & experts:
                 kept.move_to_end(expert)
         pieces = [(stripe, expert) for stripes in products for expert in experts for stripe in stripes]
@@ -227,7 +227,7 @@ class WeightCache:
         """Stop the reader threads and free the cached weights."""
         self._stop()
         self._readers.shutdown()
-        self._shelves.clear()
+        self._stripe_caches.clear()
 
     def _start(self, stripe: Stripe, matrix: int, buffer: Array) -> _Loading:
         return _Loading(buffer, self._readers.submit(self._load, stripe, matrix, buffer))
@@ -240,7 +240,7 @@ class WeightCache:
     def _allot(self) -> None:
         self._stop()
         for stripe, quota in allot(list(self._used_dense), list(self._used_experts), self._space_bytes).items():
-            shelf = self._shelves.setdefault(stripe, _StripeCache())
+            shelf = self._stripe_caches.setdefault(stripe, _StripeCache())
             shelf.quota = quota
             while len(shelf.kept) > quota:
                 shelf.kept.popitem(last=False)

@@ -22,7 +22,7 @@ from meshd.inference.llama_engine.ggml import F16, Array, CpuBackend, GgmlTensor
 from meshd.inference.llama_engine.kernels.native import Kernels
 from meshd.inference.llama_engine.kernels.operators import PRODUCT, kernel_for
 from meshd.inference.llama_engine.kernels.packed import PACKED_TYPES
-from meshd.inference.llama_engine.kv.pool import GRAIN, PASS_ROWS
+from meshd.inference.llama_engine.kv.pool import KV_CELL_GRANULARITY, PASS_ROWS
 from meshd.inference.llama_engine.library import Context, Model
 from meshd.inference.llama_engine.weights.from_disk.cache import WeightCache, buffer_bytes
 from meshd.inference.llama_engine.weights.from_disk.products import (
@@ -147,7 +147,9 @@ class WeightStreamer:
         uses: dict[str, set[bool | None]] = {}
         with contextlib.ExitStack() as stack:
             model = stack.enter_context(contextlib.closing(Model(empty)))
-            context = Context(model, cells=GRAIN, sessions=1, rows=PASS_ROWS, threads=1, kv_type=F16, backend=backend)
+            context = Context(
+                model, cells=KV_CELL_GRANULARITY, sessions=1, rows=PASS_ROWS, threads=1, kv_type=F16, backend=backend
+            )
             stack.callback(context.close)
             # Inspect both batch sizes, because some layers use a different graph for a single token.
             for rows in (2, 1):

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from meshd.inference.llama_engine.graph.passes import Pass
 from meshd.inference.llama_engine.graph.rules import NodeRule
-from meshd.inference.llama_engine.kv.pool import GRAIN
+from meshd.inference.llama_engine.kv.pool import KV_CELL_GRANULARITY
 from meshd.inference.llama_engine.library import Context, Model
 from meshd.inference.llama_engine.weights.from_disk.products import DiskMatmuls
 from meshd.inference.llama_engine.weights.interface import SegmentWeights
@@ -20,7 +20,7 @@ class DiskWeights(SegmentWeights):
     """
 
     # The KV pool starts small, because replicated KV caches may already fill the memory when the stage is activated.
-    first_cells = GRAIN
+    first_cells = KV_CELL_GRANULARITY
 
     def __init__(self, held: SegmentWeights, products: Callable[..., DiskMatmuls]) -> None:
         self._held = held
