@@ -73,7 +73,7 @@ class Member:
     # since that check.
     trusted: bool = False
     blocked: bool = False  # The node is on the block list, so it is not admitted even if it is healthy.
-    # The node is suspect or dead, but the cause may be a brief network outage (`gossip/recall.py`).
+    # The node is suspect or dead, but the cause may be a brief network outage (`gossip/reprobe.py`).
     awaited: bool = False
     refuses: bool = False  # The device refuses connections: nothing listens at the node's address.
 

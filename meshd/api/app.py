@@ -19,8 +19,8 @@ from typing import Protocol
 
 from meshd.api import tensors, tokens
 from meshd.api.assets import asset, assets
+from meshd.api.attachments.images import IMAGE_BODY_BYTES
 from meshd.api.attachments.pdf_service import PdfService
-from meshd.api.attachments.pictures import IMAGE_BODY_BYTES
 from meshd.api.dialects import anthropic, ollama, responses, service
 from meshd.api.dialects.ollama_create import BLOBS_PATH, PULL_FIRST
 from meshd.api.dialects.ollama_fields import OLLAMA_PREFIX, normalized, unread_headers
@@ -31,9 +31,9 @@ from meshd.api.embeddings import EmbeddingRoutes
 from meshd.api.fields import Fields, read_json
 from meshd.api.generation import chain_api
 from meshd.api.generation.completion_request import read_chat, read_completion
-from meshd.api.generation.instructions import AGENT_HEADER
 from meshd.api.generation.openai import CHAT, COMPLETION, answer_openai
 from meshd.api.generation.overflow import log_truncated
+from meshd.api.generation.system_prefix import AGENT_HEADER
 from meshd.api.http.budget import Budget
 from meshd.api.http.connection import RequestPlan, ResponseStyle
 from meshd.api.http.guards import Access, Guards, Right, anonymous_tenant

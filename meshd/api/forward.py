@@ -27,7 +27,7 @@ from meshd.api.dialects.reply import Completion, Json, json_untrusted
 from meshd.api.dispatch import TYPED_MODEL_HEADER
 from meshd.api.forward_progress import PrefillUpdate, ProgressReceiver, ProgressSender
 from meshd.api.generation.chain_api import MAX_DEADLINE_MS
-from meshd.api.generation.instructions import AGENT_HEADER
+from meshd.api.generation.system_prefix import AGENT_HEADER
 from meshd.api.http.budget import Budget
 from meshd.api.http.message import Headers, Request, Response, Writer, error_response
 from meshd.api.http.sse import is_comment, refusal_event, send_error

@@ -222,7 +222,7 @@ def _cover(
 # --- failure detection ------------------------------------------------------------------------------------------------
 # A node is tried at most twice per token or prefill chunk (once if silent or full), so two failed replicas cannot
 # alternate for ever. Its record is cleared by a new epoch or engine generation, or when it returns from a brief outage
-# (`entry/hiccups.py`).
+# (`entry/outages.py`).
 
 # A request avoids a failed or slow node for this long, unless there is no alternative.
 PENALTY_S: Final = 30.0

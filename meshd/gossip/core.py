@@ -39,8 +39,8 @@ from meshd.gossip.messages.datagrams import (
 from meshd.gossip.messages.health import health_head
 from meshd.gossip.messages.statements import Sign, Verify
 from meshd.gossip.reach import PathTracker
-from meshd.gossip.recall import SuspectProber
 from meshd.gossip.refutation import LocalAdvert, Refutation
+from meshd.gossip.reprobe import SuspectProber
 from meshd.gossip.seeds import SeedDialer
 from meshd.gossip.settings import GossipSettings
 from meshd.gossip.sightings import Sightings

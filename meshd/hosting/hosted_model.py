@@ -12,7 +12,7 @@ from typing import Protocol
 from meshd.chain.request import Chain
 from meshd.directory import Directory
 from meshd.inference.engine import Engine
-from meshd.inference.pictures import Vision
+from meshd.inference.images import Vision
 from meshd.inference.pooling import TokenInput
 from meshd.inference.text.text import Text
 from meshd.models.gguf.embedder import EmbedderSpec

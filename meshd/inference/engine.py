@@ -18,9 +18,9 @@ from typing import Annotated, Final, Protocol, runtime_checkable
 from msgspec import Meta, Struct
 
 from meshd.errors import MeshdError
+from meshd.inference.images import Spans
 from meshd.inference.marks import Marks
 from meshd.inference.misses import Reuse
-from meshd.inference.pictures import Spans
 from meshd.inference.prefix import Prefix, prompt_prefix
 from meshd.inference.schedule import Answers, Schedule
 from meshd.links.codec import Amount, Count, Finite, Packed, Position, Size, TokenId
@@ -118,7 +118,7 @@ class Run(Packed, frozen=True):
     - ``history`` holds the ids before the first emitted row's token. It is sent only if `Sampling.needs_history`, or
       with a ``constraint``, in which case it is the whole response.
     - ``targets`` are the prompt's own ids for the first emitted rows, which are scored instead of sampled.
-    - ``spans`` locate the prompt's images (`pictures.py`).
+    - ``spans`` locate the prompt's images (`images.py`).
     """
 
     KIND = "run"

@@ -39,7 +39,7 @@ from meshd.hosting.prompts.board import PromptBoard
 from meshd.hosting.room_list import readiness
 from meshd.hosting.room_list.left_out import LeftOut
 from meshd.inference.engine import Engine
-from meshd.inference.pictures import Vision
+from meshd.inference.images import Vision
 from meshd.inference.text.text import Text
 from meshd.models.gguf.embedder import EmbedderSpec
 from meshd.models.storage.store import ModelStore

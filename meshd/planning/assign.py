@@ -30,8 +30,8 @@ from itertools import chain, pairwise
 from typing import Final
 
 from meshd.planning.capacity import capacity_for, sane_mb, weight_budget
-from meshd.planning.fast_cuts import TimedPartition, fast_cuts
 from meshd.planning.footprint import Sizes
+from meshd.planning.partition_search import TimedPartition, fast_cuts
 from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.planning.token_time import speeds_matter, token_us

@@ -13,7 +13,7 @@ from meshd.api.http.guards import Access, ApiKey, Guards, Right
 from meshd.cli import run
 from meshd.cli.chat import waiting
 from meshd.cli.shared.common import _is_fallback, connect_with_fallbacks
-from meshd.cli.shared.patience import awaited
+from meshd.cli.shared.load_wait import awaited
 from meshd.client import Piece, key_policy
 from meshd.directory import Directory
 from meshd.errors import MeshdError, StageUnavailable

@@ -18,7 +18,7 @@ from meshd.hosting.hosted_model import NodeFacts
 from meshd.hosting.room_list.readiness import StartWait
 from meshd.hosting.wakeup import Wakeup
 from meshd.inference.engine import Engine
-from meshd.inference.pictures import Vision
+from meshd.inference.images import Vision
 from meshd.inference.text.text import Text
 from meshd.vocabulary import ModelSpec
 

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from meshd.chain.routing.bandit import BanditPlanner
-from meshd.chain.routing.hearsay import RouteSample
+from meshd.chain.routing.peer_stats import RouteSample
 from meshd.chain.routing.service import RouteShareService
 from tests.sim.whole.asking import Wish
 from tests.sim.whole.room import LAYERS, ask

@@ -19,7 +19,7 @@ from meshd.api.attachments.blocks import Attachment
 from meshd.api.attachments.notes import Notes
 from meshd.api.attachments.pdf_reader import PdfText, is_pdf
 from meshd.errors import CallerError, UnsupportedParameter
-from meshd.inference.pictures import MAX_FILE_BYTES
+from meshd.inference.images import MAX_FILE_BYTES
 
 ReadPdf = Callable[[bytes], Awaitable[PdfText]]
 

@@ -29,7 +29,7 @@ class Notes:
     - ``in_history`` is true while an earlier turn is parsed. Only then is a malformed block tolerated.
     - ``strict`` rejects all unreadable content, for routes that cannot report omissions.
 
-    Images have their own rules (see `pictures.py`).
+    Images have their own rules (see `images.py`).
     """
 
     def __init__(self, *, under_way: bool = False, strict: bool = False) -> None:

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from meshd.api.answer_headers import TIMING_OPTION
 from meshd.api.attachments.blocks import read_images
 from meshd.api.attachments.notes import Notes, is_under_way
 from meshd.api.dialects.ollama_context import as_context, read_context, with_system
@@ -44,6 +43,7 @@ from meshd.api.parsing.parameters import (
     unread,
 )
 from meshd.api.parsing.tools import check_call_count
+from meshd.api.response_headers import TIMING_OPTION
 from meshd.errors import ModelNotFound
 from meshd.inference.engine import MAX_TOP_LOGPROBS
 

@@ -15,9 +15,9 @@ from typing import Annotated, Any, ClassVar, Final, Literal, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
-from meshd.api.answer_headers import GenerationTime
 from meshd.api.http.message import Headers, dump_json
 from meshd.api.http.sse import SSE_HEADERS
+from meshd.api.response_headers import GenerationTime
 from meshd.errors import BadFrame
 from meshd.vocabulary import MB
 

@@ -11,7 +11,6 @@ from typing import Final
 import trio
 from msgspec import Struct
 
-from meshd.api.answer_headers import generation_time_untrusted
 from meshd.api.attachments.notes import ignored_headers
 from meshd.api.dialects import anthropic, ollama, responses
 from meshd.api.dialects.ollama_fields import OLLAMA_PREFIX
@@ -31,6 +30,7 @@ from meshd.api.http.message import (
     with_headers,
 )
 from meshd.api.http.sse import OPENAI_ERRORS, ErrorFormat, is_comment
+from meshd.api.response_headers import generation_time_untrusted
 from meshd.errors import BadFrame, leaf_error
 
 # This maps URL path prefixes to the error formats of their APIs.

@@ -19,8 +19,8 @@ from meshd.api.parsing.tools import read_tools
 from meshd.errors import CallerError
 from meshd.inference.engine import Constraint
 from meshd.inference.text.grammar import response_grammar
+from meshd.inference.text.reasoning import CHANNEL_TAGS, THINK, ReasoningMarkers
 from meshd.inference.text.text import Text, encode_piece
-from meshd.inference.text.thoughts import CHANNEL_TAGS, THINK, ReasoningMarkers
 from meshd.inference.text.tool_formats import DESCRIBED, HARMONY, HERMES
 from meshd.inference.text.tool_parser import MessageParser
 

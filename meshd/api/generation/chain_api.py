@@ -15,19 +15,19 @@ from typing import Any
 
 import trio
 
-from meshd.api.answer_headers import answer_headers, started_headers
 from meshd.api.attachments.notes import ignored_headers
 from meshd.api.fields import Fields
 from meshd.api.generation.answer import AnswerStream, answering
 from meshd.api.generation.answer_form import AnswerForm, read_conversation, read_text_form, with_reasoning_tags
 from meshd.api.generation.assistant_message import AssistantMessage
-from meshd.api.generation.instructions import AGENT_HEADER, find_instructions
 from meshd.api.generation.next_turn import prepare_next_turn
+from meshd.api.generation.system_prefix import AGENT_HEADER, find_instructions
 from meshd.api.http.message import Request, Response, Writer, json_response
 from meshd.api.http.sse import SSE_HEADERS, frame
 from meshd.api.parsing.body import EntryModel, capped, chat_prompt, free_tokens_after, read_sampling
 from meshd.api.parsing.parameters import MAX_TOKENS, supported
 from meshd.api.parsing.structured import STRUCTURE_PARAMETERS
+from meshd.api.response_headers import answer_headers, started_headers
 from meshd.chain.report import drafts_json, recoveries_json, route_json, timings_json, usage_json
 from meshd.chain.request import GenerationRequest
 from meshd.chain.steps import pack_ids

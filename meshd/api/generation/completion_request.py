@@ -11,12 +11,11 @@ from typing import Final
 
 from msgspec import structs
 
-from meshd.api.answer_headers import TIMING_OPTION
 from meshd.api.attachments.notes import Notes
 from meshd.api.fields import Fields, checked_text, shown, token_ids
 from meshd.api.generation.answer_form import AnswerForm, read_conversation, read_text_form
-from meshd.api.generation.answer_size import max_tokens_per_choice
-from meshd.api.generation.instructions import find_instructions
+from meshd.api.generation.response_size import max_tokens_per_choice
+from meshd.api.generation.system_prefix import find_instructions
 from meshd.api.parsing.body import EntryModel, capped, free_tokens_after, read_sampling
 from meshd.api.parsing.parameters import (
     MAX_TOKENS,
@@ -26,6 +25,7 @@ from meshd.api.parsing.parameters import (
     with_model_defaults,
 )
 from meshd.api.parsing.structured import read_bias
+from meshd.api.response_headers import TIMING_OPTION
 from meshd.chain.request import GenerationRequest
 from meshd.errors import CallerError
 from meshd.hosting.hosted_model import HostedModel

@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from meshd.api.answer_headers import answer_headers, started_headers, timing_comment
 from meshd.api.attachments.notes import ignored_headers
 from meshd.api.generation.answer import AnswerStream, answering
 from meshd.api.generation.assistant_message import AssistantMessage
@@ -21,6 +20,7 @@ from meshd.api.http.message import Response, Writer, dump_json, json_response
 from meshd.api.http.sse import DONE, SSE_HEADERS, frame
 from meshd.api.journal import Recorder
 from meshd.api.parsing.body import EntryModel
+from meshd.api.response_headers import answer_headers, started_headers, timing_comment
 from meshd.chain.report import recoveries_json, route_json, timings_json, usage_json
 from meshd.chain.request import Finished
 from meshd.errors import ModelNotFound

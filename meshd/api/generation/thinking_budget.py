@@ -19,8 +19,8 @@ from meshd.api.journal import finished_events
 from meshd.chain.request import Chain, Event, Events, Finished, GenerationRequest, Started, Tokens
 from meshd.inference.engine import Choice
 from meshd.inference.text.detokenize import Detokenizer
+from meshd.inference.text.reasoning import ReasoningMarkers, ReasoningSplitter
 from meshd.inference.text.text import Text
-from meshd.inference.text.thoughts import ReasoningMarkers, ReasoningSplitter
 
 # If the thinking budget runs out in the middle of a tag such as </think>, the model may generate up to this many more
 # tokens to finish the tag. That is enough even at one byte per token.

@@ -13,9 +13,9 @@ from typing import Any
 
 from msgspec import structs
 
+from meshd.api.attachments.images import RequestImages
 from meshd.api.attachments.notes import Notes
 from meshd.api.attachments.pdf_service import PdfService
-from meshd.api.attachments.pictures import RequestImages
 from meshd.api.fields import Fields
 from meshd.api.parsing.conversation import read_messages
 from meshd.api.parsing.parameters import PLAIN_IF_BASE, supported

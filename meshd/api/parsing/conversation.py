@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from meshd.api.attachments.blocks import Attachment, Part, read_block, read_content, read_images
 from meshd.api.attachments.files import ReadPdf, document_text
+from meshd.api.attachments.images import MAX_IMAGES, RequestImages
 from meshd.api.attachments.notes import Notes, is_under_way
-from meshd.api.attachments.pictures import MAX_IMAGES, RequestImages
 from meshd.api.fields import Fields, shown
 from meshd.api.parsing.presets import is_instruction
 from meshd.api.parsing.tools import check_call_count, read_calls

@@ -13,7 +13,7 @@ from meshd.api.parsing.body import announced, not_ready, owner, sees
 from meshd.api.room.model_cards import ModelCard, with_known
 from meshd.chain.context import advertised_context
 from meshd.chain.entry.replicas import arriving, awaits_placement
-from meshd.chain.routing.gone import explained
+from meshd.chain.routing.offline_holders import explained
 from meshd.errors import ModelNotFound, StageUnavailable
 from meshd.hosting.hosted_model import HostedModel
 from meshd.hosting.reports.hive import Hive, View, known_models, view_of

@@ -16,7 +16,7 @@ from typing import Final
 import trio
 
 from meshd.chain.embeddings.spread import BatchScheduler, Call, InputBatch, PoolReplica
-from meshd.chain.routing.gone import explained
+from meshd.chain.routing.offline_holders import explained
 from meshd.directory import Member, Roster
 from meshd.errors import (
     BadFrame,

@@ -54,7 +54,7 @@ from meshd.chain.reuse.leaders import LongPrefill
 from meshd.chain.reuse.prewarm import Prewarmer
 from meshd.chain.reuse.shared_prefill import SharedPrefills
 from meshd.chain.reuse.warm_routes import WarmRoute
-from meshd.chain.routing.gone import explained
+from meshd.chain.routing.offline_holders import explained
 from meshd.chain.routing.planner import PlannedRoute, Planner
 from meshd.chain.routing.splits import head_layers, serves_parts
 from meshd.chain.steps import (

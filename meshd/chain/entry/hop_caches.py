@@ -17,7 +17,7 @@ from meshd.chain.request import GenerationRequest, HopReport
 from meshd.chain.reuse import thresholds
 from meshd.chain.reuse.prefix_lookup import HopAddress, PrefixLookup
 from meshd.chain.steps import Attempt, StepBuilder
-from meshd.inference.pictures import cut_before
+from meshd.inference.images import cut_before
 from meshd.vocabulary import Hop, NodeId, Route
 
 # The generated token ids are sent to the stages at this interval. A resumed request has to recompute the tokens that

@@ -1,6 +1,6 @@
 """Failover for one request: which route to take next, how long to wait for one, and when to fail.
 
-`recovery.ReplacementPolicy` picks the nodes, and `hiccups.py` tracks those that may return. This module is pure, and
+`recovery.ReplacementPolicy` picks the nodes, and `outages.py` tracks those that may return. This module is pure, and
 times are monotonic seconds.
 """
 
@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Set
 from dataclasses import dataclass, replace
 from typing import Final
 
-from meshd.chain.entry.hiccups import OutageTracker
+from meshd.chain.entry.outages import OutageTracker
 from meshd.chain.entry.request_clock import RequestClock
 from meshd.chain.messages import LossReason
 from meshd.chain.recovery import ReplacementPolicy, Replicas, Rerouted

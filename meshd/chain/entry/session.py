@@ -13,7 +13,7 @@ Invariants:
   progress.
 * A node is lost after 1.5 s of silence, or immediately on a broken link or a refusal. A long prefill waits for that
   timeout: a hedge would save a second, but after a brief outage it would cost a replay and one of the stages.
-* A lost node that responds again is reused immediately. Without another route, the request waits for it (`hiccups.py`).
+* A lost node that responds again is reused immediately. Without another route, the request waits for it (`outages.py`).
 * Hops report only on the newest attempt that they saw. A fallback to an older attempt with an unreachable hop is resent
   under a new number, since its loss would otherwise never be reported.
 * Progress is a reply or a changed response to `Ask`, so a long replay is not a stall.

@@ -12,7 +12,7 @@ from meshd.chain.drafts.pipeline import Pipeline
 from meshd.chain.effects import Send
 from meshd.chain.steps import WINDOW_ROWS, Attempt, StepBuilder
 from meshd.chain.transcript import BLOCK_TOKENS
-from meshd.inference.pictures import cut_after
+from meshd.inference.images import cut_after
 from meshd.links.codec import MAX_POSITION
 from meshd.vocabulary import Route
 

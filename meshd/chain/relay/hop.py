@@ -55,7 +55,7 @@ from meshd.chain.messages import (
 )
 from meshd.chain.transcript import Transcript
 from meshd.inference.engine import Ran, Restore, Run
-from meshd.inference.pictures import Spans, cut_after, cut_before
+from meshd.inference.images import Spans, cut_after, cut_before
 from meshd.inference.schedule import same_ids
 from meshd.vocabulary import LayerRange, NodeId, Route
 

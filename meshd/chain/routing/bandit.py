@@ -31,7 +31,7 @@ from meshd.chain.routing.candidates import (
     tokens_per_s,
 )
 from meshd.chain.routing.crossings import routes_by_site, worth_crossing
-from meshd.chain.routing.hearsay import PeerRouteStats, RouteSample, report_of
+from meshd.chain.routing.peer_stats import PeerRouteStats, RouteSample, report_of
 from meshd.chain.routing.planner import PlannedRoute
 from meshd.chain.routing.policy import Candidate, RoundRobin, RouteDistribution, route_distribution
 from meshd.chain.routing.splits import Pace, Paces, RequestShape, Split, best_split, can_split, sharded_split

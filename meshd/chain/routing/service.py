@@ -16,7 +16,7 @@ import trio
 from msgspec import Meta
 
 from meshd.chain.routing.bandit import BanditPlanner
-from meshd.chain.routing.hearsay import MAX_SAMPLES, ROUTE_HASH_BYTES, RouteSample
+from meshd.chain.routing.peer_stats import MAX_SAMPLES, ROUTE_HASH_BYTES, RouteSample
 from meshd.directory import Directory, Roster
 from meshd.errors import BadFrame, MeshdError, PeerError
 from meshd.links.codec import Amount, Packed

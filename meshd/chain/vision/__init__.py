@@ -2,5 +2,5 @@
 
 Start with `service.py`, in which an entry node sends an image to a node that holds the first layer. That node decodes
 the file in one process (`decoder.py`) and runs the model's projector in another (`encoder.py`). The embeddings then
-become part of the prompt (`inference/pictures.py`).
+become part of the prompt (`inference/images.py`).
 """

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from meshd.chain.vision.messages import Look
-from meshd.inference.pictures import PictureLayout
+from meshd.inference.images import PictureLayout
 from meshd.inference.text.messages import Pixels
 
 _ID_BYTES: Final = 40  # One token id in a Python tuple takes this much memory.

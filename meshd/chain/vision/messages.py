@@ -10,7 +10,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
-from meshd.inference.pictures import MAX_FILE_BYTES, PictureLayout
+from meshd.inference.images import MAX_FILE_BYTES, PictureLayout
 from meshd.links.codec import Packed
 
 _Name = Annotated[str, Meta(max_length=128)]

@@ -35,7 +35,7 @@ from meshd.errors import (
 )
 from meshd.eventlog import EventLog
 from meshd.fair_queue import FairQueue
-from meshd.inference.pictures import MAX_IMAGE_BYTES, Picture
+from meshd.inference.images import MAX_IMAGE_BYTES, Picture
 from meshd.inference.served import ServedModel
 from meshd.inference.text import messages as wire
 from meshd.inference.text.child import ResourceLimitExceeded, TextChild

@@ -16,7 +16,7 @@ import typer
 
 from meshd.cli.chat import waiting
 from meshd.cli.chat.conversation import COMMANDS, MAX_SEED, MAX_TEMPERATURE, MAX_TOKENS, Conversation
-from meshd.cli.chat.pictures import accepts_images, with_images
+from meshd.cli.chat.images import accepts_images, with_images
 from meshd.cli.chat.wrapping import WordWrapper, terminal_width
 from meshd.cli.shared import own_node
 from meshd.cli.shared.common import (

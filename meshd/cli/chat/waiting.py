@@ -11,7 +11,7 @@ from typing import Final
 import typer
 
 from meshd.cli.shared.common import LINE_EVERY_S
-from meshd.cli.shared.patience import awaited
+from meshd.cli.shared.load_wait import awaited
 from meshd.cli.shared.reports import first_hive, hive_of, listed_in, status_of
 from meshd.client import Client, Piece
 from meshd.errors import MeshdError

@@ -22,7 +22,7 @@ import typer
 from meshd import user_text
 from meshd.cli.chat import ask
 from meshd.cli.chat.conversation import response_format
-from meshd.cli.chat.pictures import accepts_images, with_images
+from meshd.cli.chat.images import accepts_images, with_images
 from meshd.cli.install import add_engine
 from meshd.cli.models import draft_head, sibling, too_large
 from meshd.cli.models.choices import (

@@ -13,7 +13,7 @@ import typer
 
 from meshd.cli.shared import embedders
 from meshd.cli.shared.common import TimeLeft, bars, warn
-from meshd.cli.shared.patience import Waiting, waiting_for, waiting_for_listed
+from meshd.cli.shared.load_wait import Waiting, waiting_for, waiting_for_listed
 from meshd.cli.shared.reach import order
 from meshd.cli.shared.reports import hive_of, listed_in, model_among, peers_of, status_of
 from meshd.client import Client, RequestFailed

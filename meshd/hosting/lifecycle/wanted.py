@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 
 from meshd.directory import Directory
 from meshd.gossip.room_list.messages import ListRecord
-from meshd.hosting.lifecycle.namesakes import name_conflicts, prevailing
+from meshd.hosting.lifecycle.name_conflicts import name_conflicts, prevailing
 from meshd.hosting.lifecycle.situation import Origin, OwnEntry, Situation, SlotPhase, SlotState
 from meshd.models.hash_model import is_hash_model
 from meshd.models.names import find_model

@@ -12,7 +12,7 @@ from typing import Any, Final
 from msgspec import UNSET, structs
 
 from meshd.chain.context import best_route, context_with_q8
-from meshd.chain.routing.gone import gone_holders, gone_report
+from meshd.chain.routing.offline_holders import gone_holders, gone_report
 from meshd.chain.routing.splits import can_split
 from meshd.directory import Directory, Member, trial_progress
 from meshd.hosting.hosted_model import HostedModel, NodeFacts

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from meshd.chain.routing.gone import GoneHolder, describe_gone, gone_holders, remedy
+from meshd.chain.routing.offline_holders import GoneHolder, describe_gone, gone_holders, remedy
 from meshd.config import Config
 from meshd.directory import Directory, Member
 from meshd.gossip.room_list.messages import ListEntry

@@ -18,7 +18,7 @@ from typing import Final
 import trio
 
 from meshd.chain.entry.replicas import spare_start_s, spared
-from meshd.chain.routing.gone import black_hole_of_model
+from meshd.chain.routing.offline_holders import black_hole_of_model
 from meshd.directory import Directory
 from meshd.errors import DeadlineExceeded, ModelNotFound, NotReady, Reloading, StageUnavailable
 from meshd.gossip.room_list.messages import ListEntry

@@ -8,16 +8,16 @@ import trio
 from msgspec import UNSET, structs
 
 from meshd.chain.context import advertised_context
-from meshd.chain.routing.gone import gone_report
+from meshd.chain.routing.offline_holders import gone_report
 from meshd.config import Config
 from meshd.gossip.room_list.messages import MAX_RECORDS, ListEntry, ListRecord, PullState
 from meshd.gossip.room_list.service import ListService
 from meshd.hosting.lifecycle.service import HostingService
-from meshd.hosting.room_list.first_answers import ReadyTimeEstimator
 from meshd.hosting.room_list.left_out import LeftOut
 from meshd.hosting.room_list.list_editor import ListEditor
 from meshd.hosting.room_list.listed_status import HostingNode, ListedStatus, ListedStatusResolver
 from meshd.hosting.room_list.readiness import Readiness
+from meshd.hosting.room_list.ready_times import ReadyTimeEstimator
 from meshd.models.names import find_model
 from meshd.models.presets import Preset
 from meshd.models.typed_names import hub_labels, labels

@@ -21,15 +21,15 @@ import gguf
 import numpy as np
 
 from meshd.errors import CallerError, EngineFailed, ModelRefused
+from meshd.inference.images import MAX_IMAGE_BYTES, MAX_TILE_ROWS, PictureLayout, PictureSpan, rotary_positions
 from meshd.inference.llama_engine.bindings import import_bound, lib
 from meshd.inference.llama_engine.library import load_model, start
 from meshd.inference.llama_engine.library_log import LOG_CALLBACK, last_error
-from meshd.inference.pictures import MAX_IMAGE_BYTES, MAX_TILE_ROWS, PictureLayout, PictureSpan, rotary_positions
 from meshd.inference.text.messages import Pixels, Projected
 from meshd.inference.text.worker.encoder import Encoder
 from meshd.models.formats.manifest import read_facts, read_manifest
 from meshd.models.formats.sidecars import PROJECTOR
-from meshd.models.gguf.picture_input import image_embedding_scale, uses_mrope, why_no_images
+from meshd.models.gguf.image_input import image_embedding_scale, uses_mrope, why_no_images
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.writer import Part, write_gguf
 

@@ -29,12 +29,13 @@ from msgspec import msgpack, structs
 
 from meshd.errors import BadTensor, NeedRows, RangeNotHeld
 from meshd.inference.engine import PoolResize
+from meshd.inference.images import joined_at, pass_end, rotary_positions
 from meshd.inference.llama_engine import arithmetic
 from meshd.inference.llama_engine.assistant_head import AssistantHead
 from meshd.inference.llama_engine.draft_head import DraftHead
 from meshd.inference.llama_engine.ggml import Array, CpuBackend, tensors_are_known
 from meshd.inference.llama_engine.gpu.budget import GpuBudget
-from meshd.inference.llama_engine.graph.answer_products import DecodeMatmuls
+from meshd.inference.llama_engine.graph.decode_matmuls import DecodeMatmuls
 from meshd.inference.llama_engine.graph.matmul import MAX_DECODE_ROWS, Matrix
 from meshd.inference.llama_engine.graph.passes import Pass
 from meshd.inference.llama_engine.kernels.native import KNOWN_FINGERPRINTS, Kernels, Suite
@@ -51,7 +52,6 @@ from meshd.inference.llama_engine.variants import load_segment, sessions_for
 from meshd.inference.llama_engine.weights.from_disk.streamer import WeightStreamer
 from meshd.inference.llama_engine.weights.reader import WeightReader
 from meshd.inference.llama_engine.weights.token_table import TokenTable
-from meshd.inference.pictures import joined_at, pass_end, rotary_positions
 from meshd.inference.worker.copying_stage import Bytes, StateRows
 from meshd.inference.worker.stage import Item, in_passes
 from meshd.links.interface import Message

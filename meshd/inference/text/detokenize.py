@@ -18,7 +18,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 
-from meshd.inference.text.thoughts import ReasoningMarkers, ReasoningSplitter
+from meshd.inference.text.reasoning import ReasoningMarkers, ReasoningSplitter
 
 MAX_HELD_REPLACEMENTS = 3
 """At most this many trailing U+FFFD characters are held back, in case the next token completes a character.

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from meshd.inference.pictures import PictureLayout
+from meshd.inference.images import PictureLayout
 from meshd.inference.pooling import TokenInput
 from meshd.inference.text.grammar import AnswerGrammar
 from meshd.inference.text.piece_table import PackedTokens

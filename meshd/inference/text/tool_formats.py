@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from itertools import count
 from typing import Any, Final, Literal
 
-from meshd.inference.text.thoughts import THINK, THINK_END
+from meshd.inference.text.reasoning import THINK, THINK_END
 
 ChatMessage = Mapping[str, Any]
 

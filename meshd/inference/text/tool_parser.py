@@ -13,8 +13,8 @@ from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import Any, Final
 
+from meshd.inference.text.reasoning import opens_only_at_start
 from meshd.inference.text.scanner import Parse, Scanner, Sink
-from meshd.inference.text.thoughts import opens_only_at_start
 from meshd.inference.text.tool_arguments import READERS, Schemas, dumps, loads
 from meshd.inference.text.tool_formats import HARMONY, HERMES, ID_SLOT, LLAMA, NAME_SLOT, TOOL_NAME, ToolFormat
 

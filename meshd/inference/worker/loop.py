@@ -26,7 +26,7 @@ from msgspec import structs
 from meshd import system
 from meshd.errors import BadFrame, BadTensor, Busy, ContextLengthExceeded, NeedRows, PeerError, RangeNotHeld
 from meshd.inference.engine import Choice, Opening, PoolResize, Ran, Restore, Run, StorePiece, max_logit_rows
-from meshd.inference.pictures import cut_before
+from meshd.inference.images import cut_before
 from meshd.inference.prefix import usable_tokens
 from meshd.inference.worker.calls import messages
 from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, to_error_reply

@@ -10,7 +10,7 @@ from typing import Any, Final
 import numpy as np
 
 from meshd.errors import BadTensor
-from meshd.inference.pictures import FIRST_IMAGE_TOKEN_ID
+from meshd.inference.images import FIRST_IMAGE_TOKEN_ID
 from meshd.inference.worker.stage import Array, Stage
 from meshd.models.dtypes import DTYPES
 

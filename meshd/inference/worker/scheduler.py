@@ -30,7 +30,7 @@ from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
 from meshd.errors import Busy
-from meshd.inference.pictures import Spans, cut_after
+from meshd.inference.images import Spans, cut_after
 
 Tag = TypeVar("Tag", bound=Hashable)
 

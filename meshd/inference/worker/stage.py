@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Protocol, runtime_checkable
 
 from meshd.inference.engine import Choice, PoolResize, Run
-from meshd.inference.pictures import Spans
+from meshd.inference.images import Spans
 from meshd.inference.worker.state import State
 from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Message

@@ -18,7 +18,7 @@ from meshd.models.formats.checkpoint import read_json
 from meshd.models.formats.manifest import SidecarRecord
 from meshd.models.formats.sidecars import PROJECTOR, record_of
 from meshd.models.gguf.architectures import SECTION
-from meshd.models.gguf.picture_input import why_no_images
+from meshd.models.gguf.image_input import why_no_images
 from meshd.models.gguf.reader import Gguf, open_gguf
 from meshd.models.names import plain_quantisation
 from meshd.models.quantize.projector import convert_projector, has_projector

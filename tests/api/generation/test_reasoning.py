@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshd.inference.text.reasoning import CHANNEL_TAGS, ReasoningMarkers, ReasoningSplitter
 from meshd.inference.text.text import HashText, TemplateFacts
-from meshd.inference.text.thoughts import CHANNEL_TAGS, ReasoningMarkers, ReasoningSplitter
 from meshd.inference.text.tool_formats import HARMONY, HERMES, THINK_TAGS
 from meshd.inference.text.tool_parser import MessageParser
 from tests.api.dialects.entry import HI

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from msgspec import UNSET
 
-from meshd.chain.routing.gone import describe_gone, explained, gone_holders, gone_report
+from meshd.chain.routing.offline_holders import describe_gone, explained, gone_holders, gone_report
 from meshd.directory import Directory, Member
 from meshd.errors import StageUnavailable
 from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId, NodeStatus, Offer

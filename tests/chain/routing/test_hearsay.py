@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.chain.routing.bandit import BanditPlanner
-from meshd.chain.routing.hearsay import MAX_DEVIATION_FACTOR, MAX_REPORTERS, MAX_SAMPLES, MAX_UNMEASURED_REQUESTS
+from meshd.chain.routing.peer_stats import MAX_DEVIATION_FACTOR, MAX_REPORTERS, MAX_SAMPLES, MAX_UNMEASURED_REQUESTS
 from meshd.chain.routing.service import RouteReport
 from meshd.errors import BadFrame
 from tests.chain.routing.rooms import DIGEST, lanes, node, rows

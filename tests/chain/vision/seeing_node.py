@@ -6,7 +6,7 @@ import struct
 from dataclasses import replace
 
 from meshd.errors import CallerError
-from meshd.inference.pictures import FIRST_IMAGE_TOKEN_ID, Picture, PictureLayout, PictureSpan
+from meshd.inference.images import FIRST_IMAGE_TOKEN_ID, Picture, PictureLayout, PictureSpan
 from tests.api.rig import SPEC, Rig, client
 from tests.fakes.chain import FakeChain
 from tests.fakes.text import EOS, ByteText

@@ -2,7 +2,7 @@
 
 from meshd.chain.vision.cache import CachedImage, ImageCache
 from meshd.chain.vision.messages import Look
-from meshd.inference.pictures import PictureLayout, PictureSpan
+from meshd.inference.images import PictureLayout, PictureSpan
 from meshd.inference.text.messages import Pixels
 
 LAYOUT = PictureLayout((0,), (PictureSpan(0, 1),))

@@ -5,7 +5,7 @@ import base64
 import pytest
 
 from meshd.cli import run
-from meshd.cli.chat.pictures import with_images
+from meshd.cli.chat.images import with_images
 from meshd.cli.models import run_model
 from meshd.errors import LocalError
 from tests.cli.resources import resources

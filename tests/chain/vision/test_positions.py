@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from meshd.chain.messages import Need
 from meshd.chain.relay.hop import fill_pieces
-from meshd.inference.pictures import PictureSpan, PromptImages, Tile, cut_after, cut_before, rotary_positions
+from meshd.inference.images import PictureSpan, PromptImages, Tile, cut_after, cut_before, rotary_positions
 from meshd.inference.worker.scheduler import Batcher
 from meshd.vocabulary import LayerRange
 

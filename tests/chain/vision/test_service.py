@@ -12,7 +12,7 @@ from meshd.chain.vision.decoder import NEEDS_MEMORY
 from meshd.chain.vision.service import SILENCE_TIMEOUT_S, VisionService, encoders
 from meshd.directory import Directory
 from meshd.errors import Busy, CallerError, EngineFailed, ModelRefused, StageUnavailable, UnsupportedParameter
-from meshd.inference.pictures import PictureLayout, PictureSpan
+from meshd.inference.images import PictureLayout, PictureSpan
 from meshd.inference.served import ServedModel
 from meshd.inference.text import messages as wire
 from meshd.models.storage.store import LocalModel

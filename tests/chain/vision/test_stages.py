@@ -11,10 +11,10 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 
 from meshd.chain.steps import pack_ids
 from meshd.errors import ModelRefused
+from meshd.inference.images import Picture, place_images
 from meshd.inference.llama_engine import stage as stage_module
 from meshd.inference.llama_engine.projector import Projector
 from meshd.inference.llama_engine.stage import LlamaStage
-from meshd.inference.pictures import Picture, place_images
 from meshd.inference.text.messages import Pixels
 from meshd.inference.text.worker.encoder import Encoder
 from meshd.inference.worker.rows import embedded_untrusted

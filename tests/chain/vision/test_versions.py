@@ -7,7 +7,7 @@ import pytest
 from meshd.chain.request import GenerationRequest
 from meshd.chain.routing.bandit import BanditPlanner
 from meshd.errors import StageUnavailable
-from meshd.inference.pictures import PromptImages, Tile
+from meshd.inference.images import PromptImages, Tile
 from tests.chain.room import in_room, node_id
 
 REQUEST = GenerationRequest(tuple(b"Look"), 40, pictures=PromptImages((Tile(0, 0, b""),)))

@@ -10,7 +10,7 @@ from meshd.cli.models.choices import choices
 from meshd.cli.models.run_model import Launch
 from meshd.cli.models.stop import _left_behind
 from meshd.cli.shared.bring_up import _on_node, bring_up
-from meshd.cli.shared.patience import DOWNLOAD_S, ELECTION_S, STALL_S, waiting_for
+from meshd.cli.shared.load_wait import DOWNLOAD_S, ELECTION_S, STALL_S, waiting_for
 from meshd.cli.shared.reports import model_among
 from meshd.hosting.sized_model import SizedModel
 from meshd.status.documents import HiveDocument, ModelEntry, OwnModel, StatusDocument

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from meshd.cli.chat import ask
-from meshd.cli.shared import background, patience
+from meshd.cli.shared import background, load_wait
 from meshd.models.download.pull import PullHooks, pull
 from meshd.models.storage.store import ModelStore
 from meshd.system.state_folder import holder_of
@@ -213,11 +213,11 @@ def test_a_file_that_is_too_large_is_named_first_and_waits_for_a_device(meshd, m
 
 def test_a_model_larger_than_the_room_runs_from_the_disk_if_the_user_agrees(meshd, monkeypatch):
     monkeypatch.setenv("MESHD_SPARE_DISK_MB", "auto")
-    monkeypatch.setattr(patience, "REPORTS_S", 2.0)
+    monkeypatch.setattr(load_wait, "REPORTS_S", 2.0)
     command = "run", "hash:9", "why not?", "--max-tokens", "2"
     offer = "100 MB can stay on the disk, which adds about 210 ms to each token"
     assert f"With --from-disk, {offer}" in meshd(*command, status=1).err
-    monkeypatch.setattr(patience, "REPORTS_S", 8.0)
+    monkeypatch.setattr(load_wait, "REPORTS_S", 8.0)
     said = meshd(*command, "--from-disk")
     assert offer in said.err
     assert "[layers 8..9 ran from the disk of " in said.err

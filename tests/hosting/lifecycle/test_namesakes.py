@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshd.hosting.lifecycle.namesakes import prevailing
+from meshd.hosting.lifecycle.name_conflicts import prevailing
 from meshd.vocabulary import LayerRange, Offer
 
 

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from meshd.cli.shared.patience import _on_trial
+from meshd.cli.shared.load_wait import _on_trial
 from meshd.status.documents import HiveDocument
 from meshd.status.reader import read
 from meshd.status.trial_obstacles import trial_obstacles

@@ -23,7 +23,7 @@ from typing import Final, Protocol
 from meshd.errors import ModelRefused
 from meshd.models.download.huggingface.hub import DamagedDownload, HubRepository, RemoteFile
 from meshd.models.download.huggingface.hub_tensors import split_pieces
-from meshd.models.download.huggingface.proven_file import VerifiedFile
+from meshd.models.download.huggingface.verified_file import VerifiedFile
 from meshd.models.files import Progress
 from meshd.models.formats.checkpoint import TensorInfo, encode_header
 from meshd.models.gguf.keep import stored_form

@@ -15,7 +15,7 @@ from meshd.cli.shared.reports import first_hive
 from meshd.client import Client, RequestFailed
 from meshd.client.answer import Content
 from meshd.errors import UsageError
-from meshd.inference.pictures import MAX_FILE_BYTES
+from meshd.inference.images import MAX_FILE_BYTES
 
 _IMAGE_EXTENSION: Final = re.compile(
     r"\.(?:png|jpe?g|jfif|webp|avif|gif|bmp|hei[cf]|tiff?)\b(?!\.?[\w/-])", re.IGNORECASE

@@ -13,8 +13,8 @@ from dataclasses import dataclass, replace
 from itertools import takewhile, zip_longest
 from typing import Any, Final
 
+from meshd.api.attachments.images import RequestImages
 from meshd.api.attachments.notes import Notes
-from meshd.api.attachments.pictures import RequestImages
 from meshd.api.fields import Fields
 from meshd.api.parsing.body import EntryModel, chat_prompt
 from meshd.api.parsing.presets import is_instruction

@@ -17,7 +17,7 @@ from meshd.api.attachments.blocks import Attachment
 from meshd.api.attachments.files import file_bytes
 from meshd.api.attachments.notes import Notes
 from meshd.errors import CallerError, UnsupportedParameter
-from meshd.inference.pictures import MAX_FILE_BYTES, Picture, PromptImages, Vision, place_images
+from meshd.inference.images import MAX_FILE_BYTES, Picture, PromptImages, Vision, place_images
 from meshd.inference.text.text import Text, encode_piece
 
 # This is the size limit for request bodies that may contain images. It allows for base64, which adds a third to a
