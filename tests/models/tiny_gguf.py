@@ -309,7 +309,9 @@ def _quantised(source: Path, path: Path, mixture: int) -> Path:
     return path
 
 
-def whole_logits(path: Path, ids: list[int], *, prompt: int, repacked: bool = False, in_ram: str = "") -> Any:
+def whole_logits(
+    path: Path, ids: list[int], *, prompt: int, repacked: bool = False, in_ram: str = "", n_ctx: int = 0
+) -> Any:
     """The logits of every position of the whole file, computed by llama.cpp itself in one context, ids in, with the settings that
     stages have: the first ``prompt`` ids in blocks, the others one by one.
     With a pattern ``in_ram``, all other tensors are on GPUs."""
@@ -332,7 +334,7 @@ def whole_logits(path: Path, ids: list[int], *, prompt: int, repacked: bool = Fa
         model_options.devices = ctypes.addressof(no_gpus)
     model = lib.llama_model_load_from_file(os.fsencode(path), model_options)
     assert model, path
-    options.n_ctx, options.n_batch, options.n_ubatch = 0, 64, 64  # 0: the model's own context
+    options.n_ctx, options.n_batch, options.n_ubatch = n_ctx, 64, 64  # 0: the model's own context
     options.n_threads = options.n_threads_batch = 1
     options.flash_attn_type, options.op_offload = 1, False
     if in_ram:
