@@ -1,6 +1,6 @@
 """The synthetic test model ``hash:L``, which has no weights and is identified by (L, seed).
 
-This module parses ``--model hash:L[,layer_mb=M][,step_ms=T][,seed=S][,recurrent=1]``. The simulated costs
+This module parses ``--model hash:L[,layer_mb=M][,step_ms=T][,seed=S][,recurrent=1][,state_kb=K]``. The simulated costs
 (``layer_mb``, ``step_ms``) and the kind of state are per node and not part of the identity, so nodes of different sizes
 can run the model together. Raises UsageError naming the invalid option.
 """
@@ -26,7 +26,8 @@ KV_BYTES: Final = 16  # Each layer caches one digest per position.
 
 # This matches one ``name=value`` option in a synthetic model's name.
 _OPTION: Final = re.compile(
-    r"(?!seed=.*\.|recurrent=(?![01]\Z))(layer_mb|step_ms|seed|recurrent)=([0-9]{1,9}(?:\.[0-9]{1,6})?)\Z"
+    r"(?!seed=.*\.|recurrent=(?![01]\Z)|state_kb=(?![0-9]{1,4}\Z))"
+    r"(layer_mb|step_ms|seed|recurrent|state_kb)=([0-9]{1,9}(?:\.[0-9]{1,6})?)\Z"
 )
 
 
@@ -35,7 +36,7 @@ class HashModel:
     """One node's settings for the synthetic test model.
 
     ``step_ms`` is the time for all layers, and a stage sleeps for its fraction of it. With ``recurrent``, state is
-    checkpointed as in a hybrid model.
+    checkpointed as in a hybrid model. With ``state_bytes``, each layer has a state of that size beside its KV cache.
     """
 
     num_layers: int
@@ -43,6 +44,7 @@ class HashModel:
     layer_mb: float = 100.0
     step_ms: float = 0.0
     recurrent: bool = False
+    state_bytes: int = 0
 
     @property
     def name(self) -> str:
@@ -81,24 +83,28 @@ def is_hash_model(text: str) -> bool:
 
 
 def parse_hash_model(text: str) -> HashModel:
-    """Read ``hash:L[,layer_mb=M][,step_ms=T][,seed=S][,recurrent=1]``."""
+    """Read ``hash:L[,layer_mb=M][,step_ms=T][,seed=S][,recurrent=1][,state_kb=K]``."""
     head, *options = text.split(",")
     match = re.fullmatch(r"hash:([1-9][0-9]{0,4})", head.strip())
     if match is None or int(match[1]) > LAYERS_CAP:
         raise UsageError(f"--model {text!r}: hash:L with L from 1 to {LAYERS_CAP} is expected")
     seed, recurrent, sizes = 0, False, {"layer_mb": 100.0, "step_ms": 0.0}
+    state_bytes = 0
     seen: set[str] = set()
     for option in options:
         found = _OPTION.match(option.strip())
         if found is None or found[1] in seen:
             raise UsageError(
-                f"--model {text!r}: {option!r} is not layer_mb=M, step_ms=T, seed=S or recurrent=1, each once"
+                f"--model {text!r}: {option!r} is not layer_mb=M, step_ms=T, seed=S, recurrent=1 "
+                "or state_kb=K (at most 9999), each once"
             )
         seen.add(found[1])
         if found[1] == "seed":
             seed = int(found[2])
         elif found[1] == "recurrent":
             recurrent = found[2] == "1"
+        elif found[1] == "state_kb":
+            state_bytes = int(found[2]) << 10
         else:
             sizes[found[1]] = float(found[2])
-    return HashModel(int(match[1]), seed, recurrent=recurrent, **sizes)
+    return HashModel(int(match[1]), seed, recurrent=recurrent, state_bytes=state_bytes, **sizes)

@@ -121,6 +121,7 @@ class Room:
         self.planner: Planner = FakePlanner()
         self.directory = Directory(node_id(0))
         self.recurrent = False
+        self.state_bytes = 0
         self.nodes: dict[int, Node] = {}
         self.notices: list[tuple[str, dict[str, Any]]] = []
         self._nursery = nursery
@@ -140,6 +141,7 @@ class Room:
                 prefix_bytes=self.prefix_bytes,
                 max_batch=self.max_batch,
                 recurrent=self.recurrent,
+                state_bytes=self.state_bytes,
             )
         links = self.net.join(me)
         roster = FakeRoster(me, lambda: Directory(me, self.directory.members, self.directory.version))

@@ -14,6 +14,8 @@ def test_options_cost_but_do_not_change_the_identity() -> None:
     hybrid = parse_hash_model("hash:8,recurrent=1")
     assert (plain.recurrent, hybrid.recurrent) == (False, True)
     assert plain.digest == dear.digest == hybrid.digest
+    stateful = parse_hash_model("hash:8,state_kb=4")
+    assert (stateful.state_bytes, stateful.digest) == (4096, plain.digest)
     assert dear.spec.layer_bytes == (20 * MB,) * 8
     assert {parse_hash_model(text).digest for text in ("hash:8", "hash:9", "hash:8,seed=1")} != {plain.digest}
     assert len({parse_hash_model(text).digest for text in ("hash:8", "hash:9", "hash:8,seed=1")}) == 3
@@ -31,7 +33,8 @@ def test_the_spec_is_the_contract_of_the_rehearsal_engine() -> None:
 @pytest.mark.parametrize(
     "text",
     ["hash:", "hash:0", "hash:-1", "hash:1e3", "hash:99999", "hash:8,", "hash:8,layers=3", "hash:8,seed=1,seed=2",
-     "hash:8,seed=1.5", "hash:8,layer_mb=-1", "hash:8,step_ms=nan", "hash:8;seed=1", "hash:8,recurrent=2", "hash:٣"],
+     "hash:8,seed=1.5", "hash:8,layer_mb=-1", "hash:8,step_ms=nan", "hash:8;seed=1", "hash:8,recurrent=2", "hash:٣",
+     "hash:8,state_kb=1.5", "hash:8,state_kb=10000"],
 )  # fmt: skip
 def test_other_spellings_are_wrong_usage(text: str) -> None:
     with pytest.raises(UsageError, match="--model"):

@@ -324,6 +324,7 @@ class StageLoader:
             seed=model.seed,
             step_ms=model.step_ms,
             recurrent=model.recurrent,
+            state_bytes=model.state_bytes,
             generation=generation,
             kv_bytes=options.kv_bytes,
             max_batch=options.max_batch,

@@ -114,6 +114,7 @@ class HashEngine(WorkerClient):
         seed: int = 0,
         step_ms: float = 0.0,
         recurrent: bool = False,
+        state_bytes: int = 0,
         generation: int = 1,
         kv_bytes: int = DEFAULT_KV_BYTES,
         max_batch: int = MAX_BATCH,
@@ -122,7 +123,13 @@ class HashEngine(WorkerClient):
         disk_bytes_per_s: float = 0.0,
     ) -> None:
         stage = HashStage(
-            spec, layers, seed=seed, step_ms=step_ms, recurrent=recurrent, disk_bytes_per_s=disk_bytes_per_s
+            spec,
+            layers,
+            seed=seed,
+            step_ms=step_ms,
+            recurrent=recurrent,
+            state_bytes=state_bytes,
+            disk_bytes_per_s=disk_bytes_per_s,
         )
         layer_ms = stage.pass_ms(layers) / len(layers) if disk_bytes_per_s else step_ms / spec.num_layers
         config = WorkerConfig(

@@ -3,8 +3,10 @@
 Hidden states are lists of digests. This module does no I/O, and adds up simulated compute time instead of sleeping.
 
 In the recurrent variant, three out of four layers keep only their latest digest, like the recurrent layers of a hybrid
-model. Such a session can roll back only to a checkpoint or a draft token, and replicating it needs snapshots. Both
-variants generate the same tokens.
+model. Such a session can roll back only to a checkpoint or a draft token, and replicating it needs snapshots.
+
+With ``state_bytes``, every layer has both a row per token and a snapshot of that size, like a layer of DeepSeek V4. If
+a restored snapshot does not match the restored rows, all later tokens change. All variants generate the same tokens.
 """
 
 from __future__ import annotations
@@ -132,15 +134,17 @@ class HashStage:
         seed: int = 0,
         step_ms: float = 0.0,
         recurrent: bool = False,
+        state_bytes: int = 0,
         disk_bytes_per_s: float = 0.0,
     ) -> None:
         if layers.end > spec.num_layers:
             raise RangeNotHeld(f"{spec.name} has {spec.num_layers} layers, not {layers}")
         self.model = HashArithmetic(spec.num_layers, seed)
         self.spec, self.layers, self.num_layers, self.dtype = spec, layers, spec.num_layers, spec.dtype
-        self.checkpoints = recurrent
-        self.packs = self.splits_blocks = not recurrent
-        self.layout = "hash recurrent 1" if recurrent else "hash 1"
+        self.checkpoints = recurrent or state_bytes > 0
+        self.packs = self.splits_blocks = not self.checkpoints
+        self._state_bytes = state_bytes
+        self.layout = f"hash state {state_bytes}" if state_bytes else "hash recurrent 1" if recurrent else "hash 1"
         self.step_ms = step_ms
         self._disk_bytes_per_s = disk_bytes_per_s
         self.owed_s = 0.0  # This accumulates simulated compute time until the worker has slept for it.
@@ -148,7 +152,8 @@ class HashStage:
 
     def recurrent_layers(self, layers: LayerRange) -> list[bool]:
         """Return whether each of ``layers`` is recurrent."""
-        return [self.checkpoints and (layer + 1) % _ATTENTION_INTERVAL > 0 for layer in range(layers.start, layers.end)]
+        is_hybrid = self.checkpoints and not self._state_bytes
+        return [is_hybrid and (layer + 1) % _ATTENTION_INTERVAL > 0 for layer in range(layers.start, layers.end)]
 
     def state(self, layers: LayerRange) -> HashState:
         if not self.layers.covers(layers):
@@ -225,6 +230,8 @@ class HashStage:
     # --- KV replication -----------------------------------------------------------------------------------------------
 
     def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:
+        if self._state_bytes:
+            return [(ROW_BYTES, self._state_bytes)] * len(layers)
         return [(0, ROW_BYTES) if recurrent else (ROW_BYTES, 0) for recurrent in self.recurrent_layers(layers)]
 
     def windows(self, _layers: LayerRange, /) -> dict[int, int]:
@@ -240,16 +247,25 @@ class HashStage:
         logged = part.end == state.layers.end and all(log)
         return StateRows(start, end - start, planes, memoryview(b"".join(log if logged else ())))
 
-    def write_rows(self, state: HashState, parts: Iterable[StateRows], _end: int) -> None:
+    def write_rows(self, state: HashState, parts: Iterable[StateRows], end: int) -> None:
         for rows in parts:
             for kv, plane in zip(state.digests.kv, rows.planes, strict=True):
                 kv.extend(plane)
             state.digests.log += [bytes(rows.log[row * ROW_BYTES :][:ROW_BYTES]) for row in range(rows.n)]
             state.resume(rows.snapshots)
+            if self._state_bytes and state.have == end:
+                for kv, given, expected in zip(
+                    state.digests.kv, rows.snapshots, self.snapshots(state, end), strict=True
+                ):
+                    if given != expected:
+                        kv[-ROW_BYTES:] = bytes(ROW_BYTES)
         if self.checkpoints:
             state.checkpoint()
 
     def snapshots(self, state: HashState, position: int) -> list[bytes]:
+        if size := self._state_bytes:
+            digests = (bytes(kv[(position - 1) * ROW_BYTES : position * ROW_BYTES]) for kv in state.digests.kv)
+            return [(digest * (size // ROW_BYTES + 1))[:size] for digest in digests]
         return state.undoable.get(position) or state.checkpoints.get(position) or state.snapshots()
 
     def reach(self, state: HashState, end: int) -> int:
