@@ -276,7 +276,8 @@ class ExportSnapshot(Packed, frozen=True):
 class Exported(Packed, frozen=True):
     """An exported chunk of a session's KV cache, which ends before position ``end``.
 
-    Recurrent state is exported layer by layer, and ``next_layer`` is then the first layer of the next chunk. If
+    Recurrent state is exported layer by layer, and ``next_layer`` is then the first layer of the next chunk.
+    ``later_layers`` lists the first layers of all remaining chunks, so that they can be requested together. If
     ``windowless`` is set, the chunk omits the sliding-window layers, because its tokens have already left the window.
     """
 
@@ -286,6 +287,7 @@ class Exported(Packed, frozen=True):
     piece: bytes
     next_layer: Size = 0
     windowless: bool = False
+    later_layers: tuple[Size, ...] = ()
 
 
 class BeginCopy(Packed, frozen=True):
@@ -310,7 +312,9 @@ class BeginCopy(Packed, frozen=True):
 class MarkCopy(Packed, frozen=True):
     """Asks a standby node to keep a replicated KV cache resumable at the cache breakpoints ``marks``.
 
-    The standby does so by retaining the sliding-window KV and the recurrent state at those positions.
+    The standby does so by retaining the sliding-window KV and the recurrent state at those positions. It also retains
+    a snapshot shortly before ``prompt_len``, for the next turn. During prefill, the stage may be ``lead_tokens`` ahead of
+    the position at which a failover resumes, so the standby retains snapshots that far back.
     """
 
     KIND = "mark_copy"
@@ -318,6 +322,8 @@ class MarkCopy(Packed, frozen=True):
     session: SessionName
     layers: LayerRange
     marks: Marks
+    prompt_len: Position = 0
+    lead_tokens: Position = 0
 
 
 class StorePiece(Packed, frozen=True):

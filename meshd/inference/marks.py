@@ -24,6 +24,14 @@ _EXTRA_BREAKPOINTS: Final = 3
 # The extra breakpoints are at most this fraction of the system prompt's length apart, which bounds the recomputation
 # for a prompt that diverges between them.
 _BREAKPOINT_SPACING: Final = 0.028
+# This many tokens at the end of a prompt may be the generation prompt, which the chat template can render
+# differently in the next turn.
+GENERATION_PROMPT_TOKENS: Final = 8
+# A snapshot up to this many tokens before a turn's breakpoint makes one at the breakpoint unnecessary.
+TURN_BREAKPOINT_TOLERANCE: Final = 128
+# During prefill, a standby's snapshots should be at most this many tokens apart. The goal is that a failover replays at
+# most 2,048 tokens; the margin allows for varying transfer times.
+MAX_PREFILL_SNAPSHOT_GAP: Final = 1792
 
 Marks = Annotated[tuple[Position, ...], Meta(max_length=MAX_BREAKPOINTS)]
 """The positions of cache breakpoints, in ascending order."""
@@ -44,6 +52,14 @@ def with_marks(marks: Marks, *positions: int) -> Marks:
 def marks_up_to(marks: Marks, end: int) -> Marks:
     """Return the cache breakpoints at or before position ``end``."""
     return tuple(mark for mark in marks if mark <= end)
+
+
+def turn_breakpoint(prompt_len: int) -> int:
+    """Return the last block boundary that the next turn shares even if it rewrites the response, or 0 for a short prompt.
+
+    Unlike other breakpoints, this one is kept only until the next turn.
+    """
+    return max(with_marks((), prompt_len - GENERATION_PROMPT_TOKENS), default=0)
 
 
 def system_prompt_marks(end: int) -> Marks:

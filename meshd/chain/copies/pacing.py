@@ -5,8 +5,9 @@ minimum round-trip time (RTT) of a round minus the base RTT; using the minimum f
 Fragments shrink while the delay exceeds `TARGET_DELAY_S`. Otherwise they grow, slowly after a backoff and then faster. Beyond
 `FULL_FRAGMENT_BYTES` the interval shrinks instead, because processing a larger fragment would look like queueing delay.
 
-A saturated CPU also looks like a queue, and tiny fragments would add to its load. So after a backoff, fragments are
-sent less often, but keep a size that the link has been seen to carry within `TARGET_DELAY_S`. This module does no I/O.
+A saturated CPU also looks like a queue, and would throttle replication until it starves. The pacer therefore has a
+floor, like LEDBAT's minimum window. Fragments keep a size that the link has been seen to carry within `TARGET_DELAY_S`,
+and one such fragment may be in flight whatever the delay. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -24,14 +25,15 @@ MIN_FRAGMENT_BYTES: Final = 1 << 10
 # Fragments grow to at most this size. Higher rates are reached by sending them more often.
 FULL_FRAGMENT_BYTES: Final = MAX_FRAGMENT_BYTES // 2
 _MAX_BYTES_PER_INTERVAL: Final = 8 * FULL_FRAGMENT_BYTES
-# After congestion, the sender uses fewer but larger fragments, which it enlarges to at most this size.
-_MAX_BACKOFF_FRAGMENT_BYTES: Final = 64 << 10
+# The lower limit on a fragment's size grows with the link's bandwidth, up to this value.
+_MAX_FLOOR_FRAGMENT_BYTES: Final = 64 << 10
+# The minimum send rate is this fraction of the link's measured bandwidth.
+_FLOOR_BANDWIDTH_FRACTION: Final = 0.25
 _ACKS_PER_ROUND: Final = 4  # The rate is adjusted after this many acknowledgements.
 # The send rate is multiplied by this factor when the link is congested.
 _BACKOFF_FACTOR: Final = 0.6
 # Each consecutive round without congestion adds this much to the factor by which the send rate grows.
 _GROWTH_STEP: Final = 0.01
-_BACKOFF_ROUNDS: Final = 3  # A backoff ends after this many uncongested rounds.
 # The link's minimum round-trip time is forgotten after one to two of these periods, because network paths change.
 _BASE_RTT_PERIOD_S: Final = 30.0
 
@@ -53,10 +55,14 @@ class Pacer:
         return self._interval_bytes / SEND_INTERVAL_S
 
     @property
+    def min_bytes_per_s(self) -> float:
+        """The rate that is allowed despite congestion, provided that only one fragment is in flight."""
+        return _FLOOR_BANDWIDTH_FRACTION * max(self._capacities)
+
+    @property
     def fragment_bytes(self) -> int:
-        is_wary = self._gain < _BACKOFF_ROUNDS * _GROWTH_STEP
-        harmless_bytes = min(_MAX_BACKOFF_FRAGMENT_BYTES, int(max(self._capacities) * TARGET_DELAY_S)) if is_wary else 0
-        return min(max(self._interval_bytes, harmless_bytes), FULL_FRAGMENT_BYTES)
+        floor_bytes = min(_MAX_FLOOR_FRAGMENT_BYTES, int(max(self._capacities) * TARGET_DELAY_S))
+        return min(max(self._interval_bytes, floor_bytes), FULL_FRAGMENT_BYTES)
 
     def carried(self, size: int, sent_at: float, now: float) -> None:
         """Update the lower bound on the link's bandwidth from an acknowledged fragment of ``size`` bytes."""

@@ -2,7 +2,7 @@
 
 Only committed positions are sent, never draft tokens. They are identical whichever attempt or replica computed them, so
 late or duplicate pieces are harmless. Each peer gets one piece at a time; under load, pieces become larger and less
-frequent. Recurrent state is sent periodically (`snapshots.py`).
+frequent. State that does not grow, such as recurrent state, is sent periodically (`snapshots.py`).
 
 A finished hop's state stays in the prefix cache. One more task keeps the most recent of these conversations fully
 replicated, including to standbys that join later.
@@ -22,33 +22,41 @@ from typing import Final
 import trio
 from msgspec import structs
 
-from meshd.chain.copies.messages import Ack, CopyOffer, Fragment
-from meshd.chain.copies.pacing import FULL_FRAGMENT_BYTES, Pacer, RateLimit
+from meshd.chain.copies.channel import PeerChannel, receive_ack
+from meshd.chain.copies.messages import CopyOffer, Fragment
+from meshd.chain.copies.pacing import RateLimit
 from meshd.chain.copies.placement import standbys
 from meshd.chain.copies.settings import CopySettings
-from meshd.chain.copies.snapshots import SNAPSHOT_PIECE_BYTES, SnapshotSpacing, export_snapshot, snapshot_position
+from meshd.chain.copies.snapshots import (
+    SNAPSHOT_PIECE_BYTES,
+    SnapshotSpacing,
+    export_in_prefill,
+    export_snapshot,
+    snapshot_position,
+)
 from meshd.chain.relay.hop import HopSession
 from meshd.chain.relay.hops import HopTable
 from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.directory import Directory, Roster
 from meshd.errors import BadFrame, Busy, MeshdError, NeedRows, PeerError
-from meshd.inference.engine import Engine, Export, Opening, Ran, Run
-from meshd.inference.marks import Marks, marks_up_to
+from meshd.inference.engine import Engine, Export, Exported, ExportSnapshot, Opening, Ran, Run
+from meshd.inference.marks import TURN_BREAKPOINT_TOLERANCE, Marks, marks_up_to, turn_breakpoint
 from meshd.inference.served import ServedModel
 from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Links, Stream
 from meshd.models.sizes.experts import has_experts
 from meshd.vocabulary import MB, Hop, NodeId
 
-# The sender waits this long for an acknowledgement. The timeout is long because the standby's engine stores incoming
-# data only between its own forward passes.
-ACK_TIMEOUT_S: Final = 20.0
 # The retry delay for a failed standby starts at the first value and doubles up to the second.
 RETRY_BACKOFF_S: Final = (1.0, 30.0)
 # The KV cache is exported in chunks called pieces. These are the lower and upper limits on their target size.
 PIECE_BYTES: Final = (128 << 10, 4 * MB)
 # A chunk of KV cache is sized to take this long to transmit, within the limits of `PIECE_BYTES`.
 _PIECE_TRANSFER_S: Final = 0.25
+# During prefill, the engine exports only between steps. To keep up, a chunk may then take as long to transmit as this
+# many steps, and may have the size below.
+_PREFILL_PIECE_STEPS: Final = 2
+_PREFILL_PIECE_BYTES: Final = 16 * MB
 # Exported chunks of KV cache are limited to this size unless replication is far behind. An export blocks the engine,
 # and large buffers need fresh allocations at every step of the transfer.
 _SMALL_PIECE_BYTES: Final = 384 << 10
@@ -59,7 +67,8 @@ _POST_STEP_DELAY_S: Final = 0.003
 # This delay lets a client's immediate follow-up request arrive before background replication starts.
 _FOLLOW_UP_DELAY_S: Final = 0.05
 _CAUGHT_UP_LAG_TOKENS: Final = 128  # A standby that lags by at most this many positions counts as caught up.
-_MAX_UNACKED_FRAGMENTS: Final = 16
+# This many new tokens are always sent, however large the batch or busy the standby.
+_MAX_UNSENT_TOKENS: Final = 64
 # The replication queue holds the KV state of at most this many pipeline stages whose requests have finished.
 _MAX_ENDED_HOPS: Final = 64
 _MAX_CACHED_CONVERSATIONS: Final = 8  # A standby that joins later receives this many recent conversations.
@@ -69,16 +78,6 @@ _MAX_SEND_ATTEMPTS: Final = 3
 _IDLE_POLL_S: Final = 2.0
 
 _log = logging.getLogger(__name__)
-
-
-@dataclass(slots=True)
-class _PeerPacing:
-    """The rate control state for KV replication to one peer, shared by all sessions."""
-
-    pacer: Pacer = field(default_factory=Pacer)
-    turn: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
-    next_at: float = 0.0
-    is_near: bool = False  # This is True if the peer is at the same site.
 
 
 @dataclass(slots=True)
@@ -113,9 +112,38 @@ class _ReplicatedHop:
     owed_rows: float = 0.0
     slack: float = 1.0
     unread_rows: int = 0
+    step_rows: int = 0  # The latest step had this many tokens, and took `step_s` to compute.
+    step_s: float = 0.0
     hurried: bool = False
     spacing: SnapshotSpacing = field(default_factory=SnapshotSpacing)
     due: trio.Event = field(default_factory=trio.Event)
+
+    @property
+    def owes_breakpoints(self) -> bool:
+        """Whether a standby lacks the snapshot for a cache breakpoint that the stage has passed."""
+        return any(marks_up_to(feed.lacking, self.hop.final) for feed in self.feeds.values())
+
+    def is_snapshot_due(self, engine: Engine) -> bool:
+        """Return whether to send the standbys a snapshot of the stage's latest state now."""
+        feeds = self.feeds.values()
+        if not (engine.info.snapshot_bytes and feeds and all(feed.stream is not None for feed in feeds)):
+            return False
+        behind = self.hop.final - min(feed.snapshot_at for feed in feeds)
+        if self.hurried:
+            return behind > 0
+        if self.owes_breakpoints:
+            return False
+        if self.unread_rows:
+            return self.spacing.is_due_in_prefill(behind, self.unread_rows, engine.info.snapshot_bytes, self.step_rows)
+        if has_experts(engine.info.spec) and any(standby.from_disk for standby in self.feeds):
+            return self.spacing.due_for_experts_on_disk(behind)
+        return self.spacing.due(behind)
+
+    def serves_breakpoint(self, position: int, mark: int) -> bool:
+        """Return whether a snapshot at ``position`` satisfies a standby that asked for one at ``mark``."""
+        known = self.hop.transcript
+        is_for_next_turn = mark == turn_breakpoint(known.prompt_len) and mark not in known.marks
+        return 0 <= mark - position <= (TURN_BREAKPOINT_TOLERANCE if is_for_next_turn else 0)
 
 
 @dataclass(slots=True, eq=False)
@@ -151,14 +179,14 @@ class CopySender:
     ) -> None:
         self.limit = RateLimit(settings.mbit)
         self._roster, self._links, self._served, self._hops = roster, links, served, hops
-        self._settings, self._counters = settings, counters
+        self._settings = settings
         self._replicated: dict[HopSession, _ReplicatedHop] = {}
         self._cached: deque[_CachedHop] = deque(maxlen=_MAX_ENDED_HOPS)  # The oldest entry comes first.
         self._newly_cached = trio.Event()
         # While the cached KV state of a finished stage is being exported through a temporary engine session, this
         # refers to that stage.
         self._reopened: HopSession | None = None
-        self._paths: defaultdict[NodeId, _PeerPacing] = defaultdict(_PeerPacing)
+        self._channels = defaultdict[NodeId, PeerChannel](partial(PeerChannel, self.limit, counters, lambda: not hops))
         self._nursery: trio.Nursery | None = None
         hops.ended.subscribe(self._ended)
         roster.changed.subscribe(self._room_changed)
@@ -203,6 +231,8 @@ class CopySender:
         one.spacing.owed_ms += ran.compute_ms / max(1, ran.batch)
         one.owed_rows += run.n / max(1, ran.batch)
         one.new_rows += run.n
+        one.step_rows = run.n
+        one.step_s = ran.compute_ms / 1e3
         one.unread_rows = max(0, run.prompt_len - run.start - run.n)
         if one.feeds and self._is_due(one, run, is_batched=ran.batch > 1):
             one.due.set()
@@ -227,7 +257,7 @@ class CopySender:
         """
         if not (run.start or one.unread_rows):
             return False
-        has_rows = one.owed_rows >= one.slack * self._settings.lag_rows
+        has_rows = one.owed_rows >= one.slack * self._settings.lag_rows or one.new_rows >= _MAX_UNSENT_TOKENS
         if all(standby.from_disk for standby in one.feeds):
             in_short_prompt = run.start < run.prompt_len <= _CAUGHT_UP_LAG_TOKENS
             return has_rows and not in_short_prompt
@@ -290,14 +320,17 @@ class CopySender:
             del self._replicated[one.hop]
             for standby in list(one.feeds):
                 _close(one, standby)
-            for node in self._paths.keys() - self._roster.directory.members.keys():
-                del self._paths[node]
+            for node in self._channels.keys() - self._roster.directory.members.keys():
+                del self._channels[node]
 
     def _place(self, one: _ReplicatedHop) -> None:
         """Reselect the standbys if the room has changed, and allow more replication lag while they are busy."""
         directory, hop, now = self._roster.directory, one.hop, trio.current_time()
         avoid = {node for node, (until, _) in one.failed.items() if now < until}
-        avoid |= {node for node, member in directory.members.items() if member.health.yielding}
+        # A node that yields to other programs is left alone, unless the room is so busy that this stage runs on one too.
+        yielding = {node for node, member in directory.members.items() if member.health.yielding}
+        if directory.self_id not in yielding:
+            avoid |= yielding
         if one.placed != (directory.version, avoid):
             one.placed = directory.version, avoid
             current = {standby.node_id for standby in one.feeds} or one.preferred
@@ -323,24 +356,21 @@ class CopySender:
         Later layers go first. The hidden states at the boundary between two standbys are not logged, so the downstream
         standby must never be the one that lags.
         """
+        if one.unread_rows and not one.hurried and one.is_snapshot_due(engine):
+            await self._send_snapshot(engine, one)
+            return
         end = one.hop.final
+        # A standby cannot use the tokens after its latest snapshot, so they are sent in fewer and larger chunks.
+        may_wait = engine.info.snapshot_bytes and not (one.owes_breakpoints or one.is_snapshot_due(engine))
         for standby, feed in list(one.feeds.items())[::-1]:
-            if feed.have < end:
+            if end - feed.have >= (_MAX_UNSENT_TOKENS if may_wait and feed.snapshot_at else 1):
                 with self._failures(one, standby):
                     await self._advance(engine, one, standby, feed, end)
                     if feed.have < end:
                         one.due.set()
-        if engine.info.snapshot_bytes and one.feeds and all(feed.have >= end for feed in one.feeds.values()):
+        if engine.info.snapshot_bytes:
             await self._send_breakpoint_snapshots(engine, one)
-            behind = one.hop.final - min((feed.snapshot_at for feed in one.feeds.values()), default=one.hop.final)
-            if one.unread_rows:
-                due = one.spacing.is_due_in_prefill(behind, one.unread_rows, engine.info.snapshot_bytes)
-            elif has_experts(engine.info.spec) and any(standby.from_disk for standby in one.feeds):
-                due = one.spacing.due_for_experts_on_disk(behind)
-            else:
-                due = one.spacing.due(behind)
-            owes_marks = any(marks_up_to(feed.lacking, one.hop.final) for feed in one.feeds.values())
-            if behind > 0 and (one.hurried or (due and not owes_marks)):
+            if all(feed.have >= end for feed in one.feeds.values()) and one.is_snapshot_due(engine):
                 await self._send_snapshot(engine, one)
 
     # --- cached conversations -------------------------------------------------------------------------------------------
@@ -479,8 +509,9 @@ class CopySender:
         for standby, feed in list(one.feeds.items())[::-1]:
             with self._failures(one, standby):
                 for mark in marks_up_to(feed.lacking, feed.have):
-                    if await snapshot_position(engine, one.hop.session, one.hop.layers, mark) == mark:
-                        sent_at = await self._export_snapshot(engine, one, standby, feed, mark)
+                    position = await snapshot_position(engine, one.hop.session, one.hop.layers, mark)
+                    if one.serves_breakpoint(position, mark):
+                        sent_at = await self._export_snapshot(engine, one, standby, feed, position)
                         feed.snapshot_at = max(feed.snapshot_at, sent_at)
                     feed.lacking = tuple(each for each in feed.lacking if each != mark)
 
@@ -488,31 +519,43 @@ class CopySender:
         self, engine: Engine, one: _ReplicatedHop, standby: Hop, feed: _StandbyStream, position: int
     ) -> int:
         """Send a standby the latest snapshot of recurrent state at or before ``position``, and return its position."""
-        path = self._paths[standby.node_id]
-        async with path.turn:
-            return await export_snapshot(
-                engine,
-                one.hop.session,
-                one.hop.layers,
-                standby.layers,
-                lambda piece, at: self._send_piece(one, standby, feed, piece, feed.have, snapshot_at=at),
-                position=position,
-                most_bytes=partial(self._piece_bytes, path, SNAPSHOT_PIECE_BYTES),
-            )
+        hop = one.hop
+        channel = self._channels[standby.node_id]
+
+        async def put(piece: bytes, at: int) -> None:
+            await self._send_piece(one, standby, feed, piece, feed.have, snapshot_at=at)
+
+        async with channel.turn:
+            if not one.unread_rows or engine.info.from_disk:
+                size = partial(_piece_bytes, channel, SNAPSHOT_PIECE_BYTES)
+                return await export_snapshot(
+                    engine, hop.session, hop.layers, standby.layers, put, position=position, most_bytes=size
+                )
+            source = hop.session, hop.layers, standby.layers
+            ask = ExportSnapshot(*source, position, standby.layers.start, SNAPSHOT_PIECE_BYTES)
+            rows = Export(*source, feed.have, min(position, hop.transcript.prompt_len), _PREFILL_PIECE_BYTES)
+            position, made = await export_in_prefill(engine, ask, rows, put)
+            if made is not None:
+                await self._send_rows(one, standby, feed, made)
+            return position
 
     async def _send_snapshot(self, engine: Engine, one: _ReplicatedHop) -> None:
-        """Send all standbys of a hop a snapshot of its recurrent state, taken at the same position."""
-        position, one.hurried = MAX_POSITION, False
-        one.spacing = SnapshotSpacing(fresh=not all(feed.snapshot_at for feed in one.feeds.values()))
+        """Send all standbys of a hop a snapshot from the same position, and the KV cache up to there."""
+        feeds = one.feeds.values()
+        # If the engine passes a cache breakpoint before it exports, one snapshot from there serves both purposes.
+        breakpoints = [mark for feed in feeds for mark in feed.lacking if mark > one.hop.final and not one.hurried]
+        position = min(breakpoints, default=MAX_POSITION)
+        one.hurried = False
+        is_first = not all(feed.snapshot_at for feed in feeds)
+        one.spacing = SnapshotSpacing(fresh=is_first, passed_prefill_rows=one.spacing.passed_prefill_rows)
         for standby, feed in list(one.feeds.items())[::-1]:
             with self._failures(one, standby):
                 position = await self._export_snapshot(engine, one, standby, feed, position)
                 while feed.have < position:
                     await self._advance(engine, one, standby, feed, position)
                 feed.snapshot_at = position
-        if (passed_rows := one.hop.final - max(position, one.hop.transcript.prompt_len)) >= 0:
-            one.spacing.passed_rows = passed_rows
-            one.spacing.is_timed = True
+                feed.lacking = tuple(mark for mark in feed.lacking if not one.serves_breakpoint(position, mark))
+        one.spacing.sent(position, one.hop.final, one.hop.transcript.prompt_len)
 
     @contextmanager
     def _failures(self, one: _ReplicatedHop, standby: Hop) -> Iterator[None]:
@@ -535,57 +578,53 @@ class CopySender:
         """Open the stream to a standby or, if it is open, send the next piece of KV state."""
         hop = one.hop
         if feed.stream is None:
-            self._paths[standby.node_id].is_near = not self._roster.directory.far_ms(standby.node_id)
+            self._channels[standby.node_id].is_near = not self._roster.directory.far_ms(standby.node_id)
             link = await self._links.get(standby.node_id)
             feed.transcript_sent = hop.transcript.end
             feed.stream = await link.open(
                 CopyOffer(hop.session, standby.layers, self._transcript(hop, standby)).message(), bulk=True
             )
-            ack = await _ack(feed.stream)
+            ack = await receive_ack(feed.stream)
             feed.have = ack.have
             feed.lacking = ack.lacking
             return
-        path = self._paths[standby.node_id]
-        async with path.turn:
-            size = self._piece_bytes(path, PIECE_BYTES[1])
+        channel = self._channels[standby.node_id]
+        async with channel.turn:
+            size = _piece_bytes(channel, PIECE_BYTES[1])
+            if one.unread_rows:
+                size = _piece_bytes(channel, _PREFILL_PIECE_BYTES, _PREFILL_PIECE_STEPS * one.step_s)
             # Keep the exported chunks small, except in three cases. During prefill, the engine exports only once per
             # prompt chunk. A snapshot, or a migration from disk to memory, cannot proceed until all tokens are
             # replicated. A standby that runs from disk has a fixed cost for every chunk that it receives.
             if not (one.unread_rows or engine.info.snapshot_bytes or engine.info.from_disk or standby.from_disk):
                 size = min(size, max(_SMALL_PIECE_BYTES, (end - feed.have) * feed.row_bytes // _BACKLOG_PIECES))
             made = await engine.export(Export(hop.session, hop.layers, standby.layers, feed.have, end, size))
-            # The chunk omits tokens that have left the sliding attention window, which an older release would reject as
-            # corrupt.
-            if made.windowless and not self._follows_turns(standby):
-                raise PeerError("a standby with an older meshd needs the tokens that have left the sliding window")
-            await self._send_piece(one, standby, feed, made.piece, made.end)
-        feed.row_bytes, feed.have = len(made.piece) // max(1, made.end - feed.have), made.end
+            await self._send_rows(one, standby, feed, made)
 
-    def _piece_bytes(self, path: _PeerPacing, most: int) -> int:
-        return int(min(most, max(PIECE_BYTES[0], min(self._pace(path), self.limit.bytes_per_s) * _PIECE_TRANSFER_S)))
-
-    def _is_free(self, path: _PeerPacing) -> bool:
-        """Return whether to skip pacing: the peer is at this site, no limit is set, and no request is running.
-
-        The pacer mistakes a busy CPU for a congested link, and would leave a conversation unreplicated for minutes.
-        """
-        return path.is_near and not self._hops and self._settings.mbit is None
-
-    def _pace(self, path: _PeerPacing) -> float:
-        return math.inf if self._is_free(path) else path.pacer.bytes_per_s
+    async def _send_rows(self, one: _ReplicatedHop, standby: Hop, feed: _StandbyStream, made: Exported) -> None:
+        """Send a standby the exported KV cache of its next tokens."""
+        # The chunk omits tokens that have left the sliding attention window, which an older release would reject as
+        # corrupt.
+        if made.windowless and not self._follows_turns(standby):
+            raise PeerError("a standby with an older meshd needs the tokens that have left the sliding window")
+        await self._send_piece(one, standby, feed, made.piece, made.end)
+        feed.row_bytes = len(made.piece) // max(1, made.end - feed.have)
+        feed.have = made.end
 
     async def _send_piece(
         self, one: _ReplicatedHop, standby: Hop, feed: _StandbyStream, piece: bytes, end: int, *, snapshot_at: int = 0
     ) -> None:
         """Send a chunk of KV cache to a standby, and wait for it to confirm that it has stored ``end`` tokens."""
-        path, stream = self._paths[standby.node_id], feed.stream
-        if stream is None:
+        if feed.stream is None:
             raise PeerError("the standby has no stream")
-        rest = await self._send_paced(path, stream, memoryview(piece))
-        last = Fragment(rest, self._transcript(one.hop, standby).since(feed.transcript_sent), snapshot_at)
-        feed.transcript_sent = one.hop.transcript.end
-        await self._send(path, stream, last)
-        if (await _ack(stream)).have != end:
+
+        def finish(rest: bytes) -> Fragment:
+            tokens = self._transcript(one.hop, standby).since(feed.transcript_sent)
+            feed.transcript_sent = one.hop.transcript.end
+            return Fragment(rest, tokens, snapshot_at)
+
+        ack = await self._channels[standby.node_id].send(feed.stream, piece, finish)
+        if ack.have != end:
             raise BadFrame("the standby acknowledged another position")
 
     def _transcript(self, hop: HopSession, standby: Hop) -> Transcript:
@@ -598,49 +637,10 @@ class CopySender:
             return hop.transcript
         return structs.replace(hop.transcript, foreign=self._roster.self_id)
 
-    async def _send_paced(self, path: _PeerPacing, stream: Stream, piece: memoryview) -> bytes:
-        """Send a chunk of KV cache as rate-limited fragments, and return the last fragment unsent.
 
-        The standby acknowledges the last fragment only after its engine has stored the chunk, so that acknowledgement
-        cannot be used to measure the link's delay.
-        """
-        unacked: list[tuple[int, float]] = []  # Each item is a fragment's size and send time.
-        while len(piece) > (size := path.pacer.fragment_bytes) or unacked:
-            if not unacked and self._is_free(path):
-                if len(piece) <= FULL_FRAGMENT_BYTES:
-                    break
-                sent_at = await self._send(path, stream, Fragment(bytes(piece[:FULL_FRAGMENT_BYTES])))
-                await _ack(stream)
-                path.pacer.carried(FULL_FRAGMENT_BYTES, sent_at, trio.current_time())
-                piece = piece[FULL_FRAGMENT_BYTES:]
-                continue
-            may_send = len(piece) > size and len(unacked) < _MAX_UNACKED_FRAGMENTS and not self._is_free(path)
-            if unacked:
-                with trio.move_on_at(path.next_at if may_send else float("inf")):
-                    await _ack(stream)
-                    path.pacer.acked(*unacked.pop(0), trio.current_time())
-                    continue
-            unacked.append((size, await self._send(path, stream, Fragment(bytes(piece[:size])))))
-            piece = piece[size:]
-        return bytes(piece)
-
-    async def _send(self, path: _PeerPacing, stream: Stream, fragment: Fragment) -> float:
-        """Send a fragment as soon as pacing allows, and return the send time."""
-        await trio.sleep_until(path.next_at)
-        now, size = trio.current_time(), len(fragment.data)
-        path.next_at = max(now + size / self._pace(path), self.limit.book(size, now))
-        with trio.fail_after(ACK_TIMEOUT_S):
-            await stream.send(fragment.message())
-        self._counters["copy_sent_bytes"] += size
-        return now
-
-
-async def _ack(stream: Stream) -> Ack:
-    with trio.fail_after(ACK_TIMEOUT_S):
-        message = await stream.receive()
-    if message is None:
-        raise PeerError("the standby ended the stream")
-    return Ack.read_untrusted(message)
+def _piece_bytes(channel: PeerChannel, most: int, transfer_s: float = 0.0) -> int:
+    """Return the size of a chunk that takes ``transfer_s`` to transmit, or `_PIECE_TRANSFER_S` if that is longer."""
+    return int(min(most, max(PIECE_BYTES[0], channel.bytes_per_s * max(transfer_s, _PIECE_TRANSFER_S))))
 
 
 def _close(one: _ReplicatedHop, standby: Hop) -> None:

@@ -13,10 +13,13 @@ import trio
 from meshd.chain.copies.catalog import Catalog, CopyRecord, matches
 from meshd.chain.copies.messages import Ack, CopyOffer, Fragment
 from meshd.chain.copies.settings import CopySettings
-from meshd.chain.transcript import BLOCK_TOKENS
+from meshd.chain.steps import WINDOW_ROWS
+from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.errors import BadTensor, Busy
 from meshd.inference.engine import BeginCopy, Engine, MarkCopy, StorePiece
+from meshd.inference.marks import Marks
 from meshd.links.interface import Stream
+from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import MB, NodeId, SessionId
 
 STREAM_IDLE_TIMEOUT_S: Final = 120.0
@@ -50,9 +53,7 @@ class Standby:
         try:
             async with self.writing(engine, peer, arith, offer) as holding:
                 have = holding.parts[offer.layers]
-                marks = holding.transcript.marks
-                lacking = await engine.mark_copy(MarkCopy(offer.session, offer.layers, marks)) if marks else ()
-                ack: Ack | None = Ack(have, lacking)
+                ack: Ack | None = Ack(have, await _set_breakpoints(engine, offer, holding.transcript))
                 while ack is not None:
                     ack = await self._take_fragment(engine, offer, holding, stream, ack)
         finally:
@@ -135,3 +136,14 @@ class Standby:
                     base.until = min(base.until, trio.current_time() + MIN_RETENTION_S)
                 return have
         return await engine.begin_copy(BeginCopy(offer.session, offer.layers))
+
+
+async def _set_breakpoints(engine: Engine, offer: CopyOffer, transcript: Transcript) -> Marks:
+    """Tell the engine where a replicated cache must stay resumable, and return the positions that lack a snapshot."""
+    if not (transcript.marks or engine.info.snapshot_bytes):
+        return ()
+    # A failover resumes at the position that the last stage has reached. Earlier stages can be a send window ahead.
+    is_last_stage = offer.layers.end == engine.info.spec.num_layers
+    lead_tokens = CHUNK_ROWS if is_last_stage else WINDOW_ROWS + CHUNK_ROWS
+    ask = MarkCopy(offer.session, offer.layers, transcript.marks, transcript.prompt_len, lead_tokens)
+    return await engine.mark_copy(ask)

@@ -35,7 +35,7 @@ from meshd.chain.steps import LOCAL_USER, tenant_key
 from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.errors import BadFrame, BadTensor, MeshdError
 from meshd.inference.engine import BeginCopy, Engine, Export, StorePiece
-from meshd.inference.marks import marks_up_to
+from meshd.inference.marks import marks_up_to, turn_breakpoint
 from meshd.models.sizes.kv_budget import in_kv_type
 from meshd.vocabulary import MB, LayerRange, SessionId
 
@@ -416,6 +416,10 @@ class DiskCache:
             positions.add(before)
         if last - saved >= thresholds.APPEND_TOKENS:
             positions.add(last)
+            # The next turn may diverge within the prompt's last few tokens.
+            turn = await latest(min(last, turn_breakpoint(unsaved.transcript.prompt_len)))
+            if unsaved.transcript.chat and turn > saved and not self._only_system_prompts:
+                positions.add(turn)
         held = disk.snapshots_for(self._files_of(engine, unsaved.layers), unsaved.transcript)
         return sorted(positions - held.keys(), reverse=True)
 

@@ -60,14 +60,20 @@ class PieceFormat:
 
         ``snapshots`` has the state of each layer in ``ask.layers``. The chunk is empty if no layer is left to send.
         """
-        chosen, layer, size = list[Bytes]([b""]) * len(ask.part), max(ask.layer, ask.part.start), 0
-        while layer < ask.part.end:
+        chosen = list[Bytes]([b""]) * len(ask.part)
+        later_layers = []
+        size = 0
+        for layer in range(max(ask.layer, ask.part.start), ask.part.end):
             snapshot = snapshots[layer - ask.layers.start]
             if size and snapshot and size + len(snapshot) > ask.most_bytes:
-                break
-            chosen[layer - ask.part.start], layer, size = snapshot, layer + 1, size + len(snapshot)
+                later_layers.append(layer)
+                size = 0
+            size += len(snapshot)
+            if not later_layers:
+                chosen[layer - ask.part.start] = snapshot
         rows = StateRows(position, 0, [memoryview(b"")] * len(ask.part), snapshots=cast(list[bytes], chosen))
-        return Exported(position, self._sealed(ask.session, ask.part, rows) if size else b"", layer)
+        piece = self._sealed(ask.session, ask.part, rows) if size else b""
+        return Exported(position, piece, min(later_layers, default=ask.part.end), later_layers=tuple(later_layers))
 
     def _sealed(self, session: SessionId, layers: LayerRange, rows: StateRows) -> bytes:
         """Encode a chunk of KV data, and prefix it with its SHA-256 hash.

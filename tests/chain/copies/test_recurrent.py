@@ -89,7 +89,7 @@ def test_a_snapshot_sets_out_before_a_long_prompt_ends_and_finds_the_link_free(b
     assert SnapshotSpacing(owed_ms=owed_ms).is_due_in_prefill(behind, unread, 63 * MB) == due
 
 
-@pytest.mark.parametrize(("travel_rows", "period"), [(0, 12), (4, 12), (10, 30), (30, 74), (100, 200)])
+@pytest.mark.parametrize(("travel_rows", "period"), [(0, 12), (4, 12), (10, 30), (30, 74), (100, 132)])
 def test_a_spare_of_experts_gets_snapshots_as_often_as_a_resting_link_allows(travel_rows, period):
     spacing = SnapshotSpacing(passed_rows=travel_rows, is_timed=True)
     assert next(rows for rows in range(1000) if spacing.due_for_experts_on_disk(rows)) == period
@@ -100,7 +100,7 @@ def test_a_slow_first_snapshot_is_followed_at_once():
     assert SnapshotSpacing(passed_rows=85, fresh=True).due(85)
 
 
-@pytest.mark.parametrize("travel_rows", [0, 10, 30, 100, 400])
+@pytest.mark.parametrize("travel_rows", [0, 10, 30, 70, 130, 400])
 def test_snapshots_bound_the_replay_on_a_fast_link_and_leave_a_slow_one_half_of_its_time(travel_rows):
     spacing = SnapshotSpacing(passed_rows=travel_rows)
     period = next(rows for rows in range(1000) if spacing.due(rows))
@@ -112,6 +112,12 @@ def test_snapshots_bound_the_replay_on_a_fast_link_and_leave_a_slow_one_half_of_
 def test_a_link_that_can_just_bound_the_replay_rests_less(travel_rows):
     period = next(rows for rows in range(1000) if SnapshotSpacing(passed_rows=travel_rows).due(rows))
     assert travel_rows <= period <= 128 - travel_rows
+
+
+@pytest.mark.parametrize("travel_rows", [80, 100, 116])
+def test_a_slower_link_pauses_less_to_keep_the_replay_within_256_tokens(travel_rows):
+    period = next(rows for rows in range(1000) if SnapshotSpacing(passed_rows=travel_rows).due(rows))
+    assert travel_rows <= period <= 240 - travel_rows
 
 
 def test_an_answers_first_snapshot_leaves_time_for_its_way():

@@ -166,12 +166,16 @@ class WorkerCopies:
         return end
 
     def _write(self, state: State, copy: Copy, layers: LayerRange, start: int, end: int) -> None:
-        """Append positions ``[start, end)`` of a replicated KV cache to a session, with a checkpoint at each breakpoint."""
-        for mark in copy.marks:
+        """Append positions ``[start, end)`` of a replicated KV cache to a session, with a checkpoint at each breakpoint.
+
+        Every write ends with an ordinary checkpoint, which is enough for the turn's own breakpoint.
+        """
+        for mark in sorted({*copy.marks, copy.turn_snapshot(layers)}):
             is_restorable = start < mark <= end and copy.reach(layers, start, mark) == mark
             if is_restorable and isinstance(state, MarkableState):
                 self._stage.write_rows(state, copy.rows(layers, start, mark), mark)
-                state.mark(self._ledger.evict_cached)
+                if mark in copy.marks:
+                    state.mark(self._ledger.evict_cached)
                 start = mark
         if start < end:
             self._stage.write_rows(state, copy.rows(layers, start, end), end)

@@ -22,11 +22,12 @@ from msgspec import structs
 
 from meshd.errors import BadTensor, Busy
 from meshd.inference.engine import BeginCopy, MarkCopy, StorePiece
-from meshd.inference.marks import Marks, marks_up_to, with_marks
+from meshd.inference.marks import MAX_BREAKPOINTS, Marks, marks_up_to, with_marks
 from meshd.inference.misses import EvictionCause
 from meshd.inference.worker.copy_pieces import PieceFormat
 from meshd.inference.worker.copying_stage import Bytes, StateFormat, StateRows
 from meshd.inference.worker.kv.ledger import Account, KvLedger, Loss, Use
+from meshd.inference.worker.kv.retention import SnapshotRetention
 from meshd.models.sizes.kv_budget import REWIND_TOKENS
 from meshd.vocabulary import LayerRange, SessionId
 
@@ -148,6 +149,7 @@ class Copy:
     recurrent: set[int] = field(default_factory=set)
     marks: Marks = ()
     dropped_marks: Marks = ()
+    retention: SnapshotRetention = field(default_factory=SnapshotRetention)
     is_passing: bool = False
     nbytes: int = 0
 
@@ -181,10 +183,17 @@ class Copy:
         """Return the cache breakpoints at which the recurrent layers in ``layers`` have no complete snapshot."""
         if not any(layer in layers for layer in self.recurrent):
             return ()
-        return tuple(sorted(set(self.marks) - self._whole_snapshots(layers)))
+        held = self._whole_snapshots(layers)
+        return tuple(sorted({*self.marks, *self.retention.lacking(held)} - held))[:MAX_BREAKPOINTS]
+
+    def turn_snapshot(self, layers: LayerRange) -> int:
+        """Return the position of the snapshot of ``layers`` that is kept for the next turn, or 0."""
+        if not any(layer in layers for layer in self.recurrent):
+            return 0
+        return self.retention.for_next_turn(self._whole_snapshots(layers))
 
     def drop_marks(self) -> None:
-        """Free the snapshots and windows that are kept only for cache breakpoints."""
+        """Free the snapshots and windows that are kept only for cache breakpoints or other earlier positions."""
         self.dropped_marks = with_marks(self.dropped_marks, *self.marks)
         self.marks = ()
         for column in self.planes.values():
@@ -192,16 +201,12 @@ class Copy:
         self.slide()
 
     def add_snapshots(self, layers: LayerRange, position: int, snapshots: Sequence[bytes]) -> None:
-        """Store the recurrent states of some layers at ``position``, as part of a snapshot that arrives in chunks.
-
-        The last complete snapshot is kept too. The new one may never be completed, or may lie beyond the position from
-        which a failover resumes.
-        """
-        before = max(self._whole_snapshots(layers) - {position}, default=None)
+        """Store the recurrent states of some layers at ``position``, as part of a snapshot that arrives in chunks."""
+        kept = {*self.marks, *self.retention.kept(self._whole_snapshots(layers) - {position}, position)}
         for layer, snapshot in enumerate(snapshots, layers.start):
             if snapshot:
                 column = self.planes[layer]
-                column.snapshots = {at: old for at, old in column.snapshots.items() if at in (before, *self.marks)}
+                column.snapshots = {at: old for at, old in column.snapshots.items() if at in kept}
                 column.snapshots[position] = snapshot
 
     def rows(self, layers: LayerRange, start: int, end: int) -> Iterator[StateRows]:
@@ -303,6 +308,7 @@ class CopyStore:
         """Add cache breakpoints to a replicated KV cache, and return those that have no snapshot yet."""
         copy = self.copies.get(ask.session, Copy())
         copy.mark(ask.marks)
+        copy.retention = SnapshotRetention(ask.prompt_len, ask.lead_tokens)
         return copy.lacking_marks(ask.layers)
 
     def _takes_place_of(self, session: SessionId, ask: BeginCopy) -> bool:
@@ -383,7 +389,7 @@ class CopyStore:
         if loss is Loss.STATE:
             del self.copies[session], self._accounts[session]
             return None
-        if loss is Loss.MARKS and copy.marks:
+        if loss is Loss.MARKS and (copy.marks or copy.recurrent):
             copy.drop_marks()
         elif copy.windows:
             copy.slide()
