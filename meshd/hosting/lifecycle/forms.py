@@ -19,7 +19,7 @@ from meshd.errors import MeshdError, ModelNotFound
 from meshd.hosting.wakeup import Wakeup
 from meshd.links.interface import Links
 from meshd.links.rpc import ask_peer
-from meshd.models.formats.manifest import DIVIDED_FORMAT, parse_manifest_untrusted
+from meshd.models.formats.manifest import NEWEST_FORMAT, parse_manifest_untrusted
 from meshd.models.sharing.fetch import OFFER_TIMEOUT_S
 from meshd.models.sharing.messages import ManifestRequest, ShareOffer
 from meshd.models.storage.store import LocalModel, ModelStore
@@ -145,7 +145,7 @@ class FormService:
 
     async def _take_from(self, peer: NodeId) -> None:
         spec = self._local.spec
-        request = ManifestRequest(spec.digest, DIVIDED_FORMAT).message()
+        request = ManifestRequest(spec.digest, NEWEST_FORMAT).message()
         with trio.fail_after(OFFER_TIMEOUT_S):
             answer = await ask_peer(self._links, peer, request, bulk=True, half_close=True)
         text = ShareOffer.read_untrusted(answer).manifest if answer else b""

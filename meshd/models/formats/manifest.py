@@ -35,6 +35,9 @@ SURVEY_FORMAT: Final = 3
 OWN_CACHES_FORMAT: Final = 4
 # Format 5 is the shardable form of a model that earlier releases run unsharded (see `forms.py`).
 DIVIDED_FORMAT: Final = 5
+# Format 6 is like format 5, but its shards are correct only with `Division.indexer_layers`.
+INDEXER_FORMAT: Final = 6
+NEWEST_FORMAT: Final = INDEXER_FORMAT
 DIGEST_CHARS: Final = 32  # Digests are truncated to 128 bits, because node advertisements carry them.
 
 TOKENIZER_FILES: Final = (
@@ -186,10 +189,13 @@ def _digest_in(dtype: str, stored: str) -> str:
 
 def format_of(manifest: Manifest) -> int:
     """Return the lowest format number that can represent the manifest."""
+    division = manifest.survey.division if manifest.survey else None
+    if division and division.indexer_layers:
+        return INDEXER_FORMAT
     if manifest.divided:
         return DIVIDED_FORMAT
     if manifest.survey is not None:
-        return OWN_CACHES_FORMAT if manifest.survey.division or manifest.survey.own_caches else SURVEY_FORMAT
+        return OWN_CACHES_FORMAT if division or manifest.survey.own_caches else SURVEY_FORMAT
     return GGUF_FORMAT if manifest.spec.dtype in GGUF else FORMAT
 
 
@@ -217,9 +223,9 @@ def read_facts(folder: Path) -> GgufFacts:
 def parse_manifest_untrusted(text: bytes) -> Manifest:
     """Parse and validate a manifest from a file or a peer. Raises only ModelRefused."""
     document = parse_json_untrusted(text, MANIFEST_FILE)
-    if document.get("format") not in (FORMAT, GGUF_FORMAT, SURVEY_FORMAT, OWN_CACHES_FORMAT, DIVIDED_FORMAT):
+    if document.get("format") not in range(FORMAT, NEWEST_FORMAT + 1):
         raise ModelRefused(
-            f"{MANIFEST_FILE} has format {document.get('format')!r}, this version reads {FORMAT} to {DIVIDED_FORMAT}"
+            f"{MANIFEST_FILE} has format {document.get('format')!r}, this version reads {FORMAT} to {NEWEST_FORMAT}"
         )
     try:
         manifest = Manifest(
@@ -233,7 +239,7 @@ def parse_manifest_untrusted(text: bytes) -> Manifest:
             draft_head=_sidecar(document, "draft_head"),
             survey=msgspec.convert(document.get("survey"), Survey | None),
             origin=msgspec.convert(document.get("origin"), Provenance | None),
-            divided=document["format"] == DIVIDED_FORMAT,
+            divided=document["format"] in (DIVIDED_FORMAT, INDEXER_FORMAT),
         )
     except (KeyError, TypeError, ValueError, AttributeError, msgspec.ValidationError) as error:
         raise ModelRefused(f"{MANIFEST_FILE} is damaged: {error!r}") from error

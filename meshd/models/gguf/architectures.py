@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from meshd.errors import ModelRefused
 from meshd.models.dtypes import GGUF
-from meshd.models.gguf.division import TABLE, TABLE_LAYERS, Division, NodeName, Size, renumbered
+from meshd.models.gguf.division import INDEXER_TYPES, TABLE, TABLE_LAYERS, Division, NodeName, Size, renumbered
 from meshd.models.sizes.kv_budget import Q8_BLOCK_VALUES, SlidingWindow
 from meshd.vocabulary import LayerRange, Stride
 
@@ -492,9 +492,11 @@ def part_metadata(metadata: Metadata, layout: BlockLayout) -> dict[str, Any]:
             changed[key] = [int(layer in kind) for layer in blocks]
     if dense := _architecture_value(metadata, _DENSE_LAYERS_KEY):
         changed[_DENSE_LAYERS_KEY] = sum(layer < dense for layer in blocks)
-    if division_of(metadata) is not None:
+    if (division := division_of(metadata)) is not None:
         own = {key.removeprefix(f"{name}."): value for key, value in metadata.items()}
         changed |= renumbered(own, blocks, layout.real)
+        if division.indexer_layers:
+            changed[INDEXER_TYPES] = [int(layer in division.indexer_layers) for layer in blocks]
     heads = by_layer.get(f"{name}.attention.head_count")
     if heads and not heads[0]:  # llama.cpp sizes every layer's attention by the first layer's head count.
         heads[0] = _architecture_value(metadata, "attention.head_count")[0]

@@ -28,7 +28,10 @@ Size = Annotated[int, msgspec.Meta(ge=0, lt=1 << 40)]
 NodeName = Annotated[str, msgspec.Meta(max_length=64)]
 
 OWN_CACHES: Final = ("deepseek4", "deepseek41", "glm5-next", "qwen4exp")
-"""The architectures for which llama.cpp aborts if sessions share part of their cache."""
+"""The architectures for which llama.cpp is known to abort if sessions share part of their cache.
+
+The survey detects any others by provoking that abort.
+"""
 DIVIDED: Final = (*OWN_CACHES, "kimi-k3", "mistral-large4", "mimo2", "minimax-01", "ernie4_5-moe")
 """The architectures whose graphs may be analysed for shard boundaries (`Division`).
 
@@ -38,6 +41,8 @@ TABLE: Final = "per_layer_token_embd"
 """The name of the per-layer embedding table, without ``.weight``."""
 # This GGUF key lists the layers that read the per-layer embedding table.
 TABLE_LAYERS: Final = "ple.layers"
+# This GGUF key has a flag for each layer, which is set if the layer has its own sparse-attention indexer.
+INDEXER_TYPES: Final = "attention.indexer.types"
 ID_UNIT: Final = 2.0**-24
 """The factor by which a token id is multiplied when it is sent between stages along with the activations.
 
@@ -86,6 +91,8 @@ class Division:
     - ``id_layers`` lists the layers that read the token id.
     - ``lead`` is the number of the model's first layers that every shard needs. Dummy layers replace those that a shard
       lacks.
+    - ``indexer_layers`` lists the layers that have a sparse-attention indexer, if only some do and the metadata does not
+      say which. llama.cpp then infers them from the layer numbers, which differ in a shard.
     """
 
     cuts: tuple[Size, ...]
@@ -96,6 +103,7 @@ class Division:
     id_layers: tuple[Size, ...] = ()
     lead: Size = 0
     factors: tuple[Factor, ...] = ()
+    indexer_layers: tuple[Size, ...] = ()
 
     @property
     def column_widths(self) -> list[int]:
@@ -123,7 +131,7 @@ class Division:
 
     def fits(self, count: int) -> bool:
         """Return whether the shard boundaries and layer numbers are valid for a model of ``count`` layers."""
-        layers = [*self.kept, *self.id_layers, *(each.layer for each in self.looked_up)]
+        layers = [*self.kept, *self.id_layers, *self.indexer_layers, *(each.layer for each in self.looked_up)]
         layers += [each.layer for each in self.factors]
         ascending = all(start < end for start, end in pairwise([0, *self.cuts, count]))
         return bool(self.cuts) and ascending and self.lead <= count and all(layer < count for layer in layers)

@@ -18,7 +18,7 @@ import msgspec
 
 from meshd.errors import ModelRefused
 from meshd.models.gguf.architectures import Survey
-from meshd.models.gguf.division import DIVIDED, OWN_CACHES
+from meshd.models.gguf.division import OWN_CACHES
 from meshd.models.gguf.keep import needs_survey
 from meshd.models.gguf.reader import Gguf
 from meshd.system.python import module_command
@@ -26,19 +26,30 @@ from meshd.system.python import module_command
 # The inspection subprocess times out after this long. Most models take seconds, but Kimi K3's 93 layers take 80 s on a
 # fast core.
 _LIMIT_S: Final = 3600.0
+# llama.cpp prints this when it aborts itself. A subprocess that was killed says nothing about the model.
+_FAILED_ASSERTION: Final = "GGML_ASSERT"
 
 
 def survey_gguf(model: Gguf, folder: Path) -> Survey | None:
     """Inspect ``model``, whose config is in ``folder``, in llama.cpp. Returns None if that is not needed."""
     if not needs_survey(model):
         return None
-    architecture = model.metadata["general.architecture"]
-    if architecture in OWN_CACHES:
+    survey = _plain_survey(model, folder)
+    if survey is None:
         return _run_inspection(model, folder, "--divide", "--own-caches")
-    survey = _run_inspection(model, folder)
-    if architecture in DIVIDED and not survey.stride:
-        return _run_inspection(model, folder, "--divide")
-    return survey
+    return survey if survey.stride else _run_inspection(model, folder, "--divide")
+
+
+def _plain_survey(model: Gguf, folder: Path) -> Survey | None:
+    """Inspect a model with one cache for all sessions. Returns None if llama.cpp aborts on such a cache."""
+    if model.metadata["general.architecture"] in OWN_CACHES:
+        return None
+    try:
+        return _run_inspection(model, folder)
+    except ModelRefused as error:
+        if _FAILED_ASSERTION in error.message:
+            return None
+        raise
 
 
 def _run_inspection(model: Gguf, folder: Path, *flags: str) -> Survey:

@@ -42,7 +42,7 @@ from meshd.links.interface import Links
 from meshd.models.eviction.service import Evictor
 from meshd.models.files import MIN_FREE_BYTES
 from meshd.models.formats.checkpoint import QSPEC_FILE
-from meshd.models.formats.manifest import DIVIDED_FORMAT, Manifest, SidecarRecord, as_dtype, parse_manifest_untrusted
+from meshd.models.formats.manifest import NEWEST_FORMAT, Manifest, SidecarRecord, as_dtype, parse_manifest_untrusted
 from meshd.models.formats.qspec import QspecFile, largest_qspec_bytes
 from meshd.models.formats.sidecars import Sidecar
 from meshd.models.formats.spec import group_tensors
@@ -334,7 +334,7 @@ class Fetcher:
             try:
                 with trio.fail_after(OFFER_TIMEOUT_S):
                     stream = await (await self._links.get(node)).open(
-                        ManifestRequest(digest, DIVIDED_FORMAT).message(), bulk=True
+                        ManifestRequest(digest, NEWEST_FORMAT).message(), bulk=True
                     )
                     try:
                         await stream.end()

@@ -43,7 +43,7 @@ def assert_divided_exactly(source: Path, folder: Path, *, prompt: int, tolerance
         (truth,) = stage.step(
             spec.whole, [Item(stage.state(spec.whole), 0, len(ids), len(ids), prompt, ids)], logits=True
         )
-    errors = np.abs(truth - whole_logits(source, ids.tolist(), prompt=prompt)).max(axis=1)
+    errors = np.abs(truth - whole_logits(source, ids.tolist(), prompt=prompt, n_ctx=1024)).max(axis=1)
     assert np.sum(errors > tolerance) <= len(ids) // 100, (
         errors
     )  # at a near tie, a last bit changes an indexer's choice

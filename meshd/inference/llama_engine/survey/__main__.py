@@ -35,7 +35,7 @@ from meshd.inference.llama_engine.survey.trace import GraphTrace, traced
 from meshd.inference.llama_engine.weights.slices import GgufSlice, cut_slice, without_tokenizer
 from meshd.models.formats.spec import group_tensors
 from meshd.models.gguf.architectures import Survey, facts_of, layout_of, text_only
-from meshd.models.gguf.division import Division
+from meshd.models.gguf.division import INDEXER_TYPES, Division
 from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.gguf.writer import Part
 from meshd.vocabulary import LayerRange
@@ -102,6 +102,7 @@ class _Surveyor:
             crossings = Crossings(whole, self._count, uncut.lookup)
             if (proposed := crossings.division()) is None or not proposed.cuts:
                 return
+            proposed = replace(proposed, indexer_layers=self._implicit_indexer_layers(crossings))
             cut = replace(uncut, stride=1, embedding=crossings.embedding, output=crossings.output)
             # Try three ways of sharding: as proposed, with per-layer scale factors restored, and with every layer
             # keeping its original index in its shard.
@@ -110,6 +111,13 @@ class _Surveyor:
                 if self._division_holds(replace(cut, division=division), division, whole):
                     yield replace(cut, division=division)
                     return
+
+    def _implicit_indexer_layers(self, crossings: Crossings) -> tuple[int, ...]:
+        """Return the layers with an indexer if shards must be told about them (`Division.indexer_layers`)."""
+        # Models with per-session caches declare these layers through other keys, such as their compression ratios.
+        is_declared = self._own_caches or f"{self._config['model_type']}.{INDEXER_TYPES}" in self._original.metadata
+        layers = crossings.indexer_layers()
+        return () if is_declared or len(layers) == self._count else layers
 
     def _uncut(self, whole: GraphTrace) -> Survey:
         width = self._config["hidden_size"]

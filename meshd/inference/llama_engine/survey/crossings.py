@@ -28,6 +28,7 @@ _NUMBERED: Final = re.compile(r"(\w+)-(\d+)")
 _PLAIN: Final = re.compile(r"(?!node_)[\w.]+")
 # llama.cpp gives this name to the graph input that holds the token ids.
 _IDS: Final = b"inp_tokens"
+_INDEXER_WEIGHT: Final = re.compile(rb"blk\.\d+\.indexer\.")
 
 
 class Crossings:
@@ -85,6 +86,11 @@ class Crossings:
             for layer, read in enumerate(reads)
             if at in read
         )
+
+    def indexer_layers(self) -> tuple[int, ...]:
+        """Return the layers that run a sparse-attention indexer. A file may also have unused indexer weights."""
+        weights = (leaf for leaf in self._graph.leaves.values() if _INDEXER_WEIGHT.match(leaf.name))
+        return tuple(sorted({block_of(weight, 0) for weight in weights}))
 
     def _embedding(self) -> str:
         """Return the name of the graph node that feeds the token embeddings into the first layer, or "".
