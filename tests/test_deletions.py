@@ -27,7 +27,7 @@ REASONS = {
     "a download's own file, in a folder that is named by a hash or a version": """
         install.compiler:2
         install.downloads models.download.huggingface.hub:2 models.download.huggingface.hub_scatter
-        models.download.huggingface.proven_file models.formats.qspec models.quantize.writer models.sharing.file_transfer
+        models.download.huggingface.verified_file models.formats.qspec models.quantize.writer models.sharing.file_transfer
         models.gguf.layer_copy models.storage.downloads models.storage.incoming_sidecar:1 models.storage.own_files""",
     "a file of a model by its exact name, its draft, or what `meshd qspec --out` names": """
         inference.worker.record_qspec models.storage.backup:2 models.storage.checksums models.storage.repair_log
