@@ -36,6 +36,7 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.models.eviction.service import Evictor
 from meshd.models.files import usable_bytes
+from meshd.models.formats.manifest import NEWEST_FORMAT
 from meshd.models.formats.qspec import REFUSED, TEMPORARY_QSPEC_FILE
 from meshd.models.names import find_model
 from meshd.models.spread import messages
@@ -244,7 +245,7 @@ class KeeperService:
         match request:
             case messages.AskShare():
                 sizes = share.sizes()
-                return ShareState(capacity_mb, site, usable_bytes(self._store.root), sizes)
+                return ShareState(capacity_mb, site, usable_bytes(self._store.root), sizes, NEWEST_FORMAT)
             case messages.ReadPiece():
                 return SharePiece(share.read(request.file, request.at, request.size_bytes))
             case messages.WritePiece():

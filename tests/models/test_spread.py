@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from meshd.errors import BadFrame, LocalError, ModelRefused, StateError, StoreFull
 from meshd.models.download.pull import PullHooks, PullRoom, pull
+from meshd.models.formats.manifest import GGUF_FORMAT, NEWEST_FORMAT
 from meshd.models.spread import messages
 from meshd.models.spread.download import KeeperAway, KeeperFailed
 from meshd.models.spread.share import KeptShare
@@ -37,6 +38,7 @@ class Keepers:
     def __init__(self, folder: Path) -> None:
         self.stores = {name: ModelStore.under(folder / name) for name in "abc"}
         self.away: set[str] = set()
+        self.newest_formats = dict.fromkeys(self.stores, NEWEST_FORMAT)
         self.listed: list[str] = []
         self.before_turn = lambda _node: None
         self.read_back: set[str] = set()
@@ -62,7 +64,7 @@ class Keepers:
     def _follow(self, node, share, request):
         match request:
             case messages.AskShare():
-                return messages.ShareState(1000, "", 1000 * MB, share.sizes())
+                return messages.ShareState(1000, "", 1000 * MB, share.sizes(), self.newest_formats[node])
             case messages.ReadPiece():
                 if request.file.startswith("layer"):
                     self.read_back.add(request.file)
@@ -131,6 +133,16 @@ def test_it_is_the_model_of_a_whole_pull_and_each_byte_comes_once(hub: Hub, keep
     assert keepers.pull(hub).spec.digest == hub.digest
     assert keepers.held(hub.digest) == {"a": HALVES[:1], "b": HALVES[1:]}
     assert (keepers.listed, keepers.unfinished(), hub.sent_bytes) == ([hub.digest], set(), hub.size_bytes)
+
+
+@pytest.mark.slow
+def test_a_node_that_cannot_read_the_manifest_gets_no_layers(hub: Hub, keepers: Keepers) -> None:
+    keepers.newest_formats.update(b=GGUF_FORMAT - 1, c=GGUF_FORMAT - 1)
+    with pytest.raises(StoreFull, match="b stores none: its meshd is too old"):
+        keepers.pull(hub)
+    keepers.newest_formats.update(c=GGUF_FORMAT)
+    keepers.pull(hub)
+    assert keepers.held(hub.digest) == {"a": HALVES[:1], "c": HALVES[1:]}
 
 
 @pytest.mark.slow

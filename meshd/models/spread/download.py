@@ -193,9 +193,7 @@ class SpreadDownload:
         self._names = self._room.nodes()
         self._states = {}
         with ThreadPoolExecutor(_MAX_CONCURRENT_REQUESTS) as pool:
-            asked = {
-                node: pool.submit(self._room.ask, node, AskShare(*self._about), ShareState) for node in self._names
-            }
+            asked = {node: pool.submit(self._state_of, node) for node in self._names}
         left_out = []
         for node, answer in asked.items():
             try:
@@ -215,6 +213,13 @@ class SpreadDownload:
             )
         shares = ", ".join(f"{self._names[node]} {layers}" for node, layers in self._shares)
         self._warn(f"this disk is too small for {name}, so the room's devices store its layers: {shares}")
+
+    def _state_of(self, node: NodeId) -> ShareState:
+        """Return a node's free space and progress. Raises KeeperAway, or KeeperFailed if it cannot store the model."""
+        state = self._room.ask(node, AskShare(*self._about), ShareState)
+        if state.newest_format < self._model.manifest_format:
+            raise KeeperFailed("its meshd is too old for this model, so upgrade it")
+        return state
 
     def _keeper(self, node: NodeId, state: ShareState) -> Keeper:
         spec = self._model.spec

@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 
 from meshd.errors import BadFrame
 from meshd.models.formats.checkpoint import FILES_CAP, INDEX_FILE, QSPEC_FILE
-from meshd.models.formats.manifest import MANIFEST_FILE
+from meshd.models.formats.manifest import DIVIDED_FORMAT, MANIFEST_FILE
 from meshd.models.storage.own_files import LAYER_FILE
 from meshd.models.storage.shard import METADATA_FILES
 from meshd.vocabulary import LayerRange, is_model_name, stored_name
@@ -142,6 +142,8 @@ class ShareState(Struct, frozen=True):
     site: Annotated[str, Meta(max_length=64)]
     free_bytes: _Size
     sizes: Annotated[dict[_File, _Size], Meta(max_length=FILES_CAP)]
+    # This is the newest manifest format that the node reads. Earlier releases do not report it.
+    newest_format: _Size = DIVIDED_FORMAT
 
 
 class SharePiece(Struct, frozen=True):

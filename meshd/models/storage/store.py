@@ -40,7 +40,7 @@ from meshd.models.dtypes import GGUF, SAFETENSORS
 from meshd.models.files import MIN_FREE_BYTES, FileLock, disk_errors
 from meshd.models.formats.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
 from meshd.models.formats.forms import preserve_shardability, take_form
-from meshd.models.formats.manifest import MANIFEST_FILE, Manifest, SidecarRecord, as_dtype, read_manifest
+from meshd.models.formats.manifest import MANIFEST_FILE, Manifest, SidecarRecord, as_dtype, format_of, read_manifest
 from meshd.models.formats.qspec import TEMPORARY_QSPEC_FILE
 from meshd.models.formats.spec import ModelFolder, open_folder, with_session_memory
 from meshd.models.gguf.architectures import GgufFacts, division_of, facts_of, stride_of, why_no_q8
@@ -164,6 +164,7 @@ class LocalModel:
     draft_head: SidecarRecord | None = None
     divided: bool = False  # This is true if the model can be sharded, although earlier releases run it only unsharded.
     no_q8: str = ""  # If the KV cache cannot be quantised to q8, this says why.
+    manifest_format: int = 0  # Only nodes that read this manifest format can run the model.
 
     @classmethod
     def stored(cls, model: StoredModel) -> LocalModel:
@@ -178,6 +179,7 @@ class LocalModel:
             draft_head=model.manifest.draft_head,
             divided=model.manifest.divided,
             no_q8=model.no_q8,
+            manifest_format=format_of(model.manifest),
         )
 
     @property
