@@ -25,9 +25,9 @@ BYTES = [chr(b) for b in _PRINTABLE] + [chr(256 + i) for i in range(256 - len(_P
 TOKENS = [*CONTROL, *BYTES, "Ġt", "he"]
 QUANTISATION_SCHEMES = {"Q4_K_M": 15, "Q2_0": 41}  # llama.cpp's numbers
 EXPERTS = 4
-EXPERTS_IN = ("qwen3moe", "gpt-oss", "glm4moe", "qwen35moe", "qwen3next")
+EXPERTS_IN = ("qwen3moe", "gpt-oss", "glm4moe", "qwen35moe", "qwen3next", "step35")
 RECURRENT_IN = ("qwen35", "qwen35moe", "qwen3next")
-DENSE_LAYERS = 2  # of glm4moe
+DENSE_LAYERS = 2  # of glm4moe and step35
 HEAD_NORMS_IN = ("qwen3", "qwen3moe", "gemma3", "gemma4", "exaone4", *RECURRENT_IN)
 _GPT2 = {"attn_norm": (HIDDEN,), "attn_qkv": (3 * HIDDEN, HIDDEN), "attn_output": (HIDDEN, HIDDEN)}
 _GPT2 |= {"ffn_norm": (HIDDEN,), "ffn_up": (FEED, HIDDEN), "ffn_down": (HIDDEN, FEED)}
@@ -91,7 +91,7 @@ def tiny_gguf(
     writer.add_context_length(4096)
     writer.add_embedding_length(HIDDEN)
     writer.add_feed_forward_length(FEED)
-    writer.add_head_count(heads)
+    writer.add_head_count([_step35_heads(number) for number in range(layers)] if architecture == "step35" else heads)
     writer.add_head_count_kv(heads if architecture == "gpt2" else KV_HEADS)
     writer.add_key_length(WIDTH)
     writer.add_value_length(WIDTH)
@@ -179,6 +179,11 @@ def _describe(writer, architecture, layers):
         writer.add_expert_count(EXPERTS)
         writer.add_expert_used_count(2)
         writer.add_expert_feed_forward_length(FEED)
+    if architecture == "step35":
+        writer.add_sliding_window(16)
+        writer.add_sliding_window_pattern([number % 4 != 0 for number in range(layers)])
+        writer.add_expert_shared_feed_forward_length(FEED)
+        writer.add_array("step35.swiglu_clamp_exp", [0.0] * (layers - 1) + [0.5])
     if architecture == "cohere2":
         writer.add_logit_scale(0.5)
         writer.add_layer_norm_eps(1e-5)
@@ -204,6 +209,11 @@ def _describe(writer, architecture, layers):
         writer.add_ssm_state_size(WIDTH)
         writer.add_ssm_time_step_rank(HEADS)
         writer.add_ssm_group_count(KV_HEADS)
+
+
+def _step35_heads(layer):
+    """Return a layer's head count. Sliding-window layers have more heads."""
+    return HEADS + KV_HEADS if layer % 4 else HEADS
 
 
 def _scale(architecture, name):
@@ -234,10 +244,11 @@ def _draft_head(architecture: str, layers: int, heads: int) -> dict[str, tuple[i
 
 def _layer(kind: str, number: int, heads: int) -> dict[str, tuple[int, ...]]:
     """The tensors of one layer, as llama.cpp's loader wants them."""
+    heads = _step35_heads(number) if kind == "step35" else heads
     queries, keys, experts = heads * WIDTH, KV_HEADS * WIDTH, kind in EXPERTS_IN
-    experts = experts and not (kind == "glm4moe" and number < DENSE_LAYERS)
+    experts = experts and not (kind in ("glm4moe", "step35") and number < DENSE_LAYERS)
     hybrid, fused = kind in RECURRENT_IN, kind in ("phi3", "glm4")
-    shared = experts and (hybrid or kind == "glm4moe")
+    shared = experts and (hybrid or kind in ("glm4moe", "step35"))
     late = kind in ("olmo2", "exaone4")  # norms only behind attention and feed-forward
     parts: list[tuple[bool, dict[str, tuple[int, ...]]]] = [
         (True, {"attn_output.weight": (HIDDEN, queries)}),
@@ -258,6 +269,7 @@ def _layer(kind: str, number: int, heads: int) -> dict[str, tuple[int, ...]]:
         (kind == "gpt-oss", {"ffn_gate_inp.bias": (EXPERTS,), "ffn_down_exps.bias": (EXPERTS, HIDDEN)}),
         (kind == "gpt-oss", dict.fromkeys(("ffn_gate_exps.bias", "ffn_up_exps.bias"), (EXPERTS, FEED))),
         (kind in HEAD_NORMS_IN, dict.fromkeys(("attn_q_norm.weight", "attn_k_norm.weight"), (WIDTH,))),
+        (kind == "step35", {"attn_gate.weight": (heads, HIDDEN)}),
         (kind == "olmo2", {"attn_q_norm.weight": (queries,), "attn_k_norm.weight": (keys,)}),
         (shared, dict.fromkeys(("ffn_gate_shexp.weight", "ffn_up_shexp.weight"), (FEED, HIDDEN))),
         (shared, {"ffn_down_shexp.weight": (HIDDEN, FEED)}),

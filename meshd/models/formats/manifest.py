@@ -35,9 +35,9 @@ SURVEY_FORMAT: Final = 3
 OWN_CACHES_FORMAT: Final = 4
 # Format 5 is the shardable form of a model that earlier releases run unsharded (see `forms.py`).
 DIVIDED_FORMAT: Final = 5
-# Format 6 is like format 5, but its shards are correct only with `Division.indexer_layers`.
-INDEXER_FORMAT: Final = 6
-NEWEST_FORMAT: Final = INDEXER_FORMAT
+# Format 6 is like format 5, but earlier releases would build its shards wrongly (`Division.is_extended`).
+EXTENDED_FORMAT: Final = 6
+NEWEST_FORMAT: Final = EXTENDED_FORMAT
 DIGEST_CHARS: Final = 32  # Digests are truncated to 128 bits, because node advertisements carry them.
 
 TOKENIZER_FILES: Final = (
@@ -190,8 +190,8 @@ def _digest_in(dtype: str, stored: str) -> str:
 def format_of(manifest: Manifest) -> int:
     """Return the lowest format number that can represent the manifest."""
     division = manifest.survey.division if manifest.survey else None
-    if division and division.indexer_layers:
-        return INDEXER_FORMAT
+    if division and division.is_extended:
+        return EXTENDED_FORMAT
     if manifest.divided:
         return DIVIDED_FORMAT
     if manifest.survey is not None:
@@ -239,7 +239,7 @@ def parse_manifest_untrusted(text: bytes) -> Manifest:
             draft_head=_sidecar(document, "draft_head"),
             survey=msgspec.convert(document.get("survey"), Survey | None),
             origin=msgspec.convert(document.get("origin"), Provenance | None),
-            divided=document["format"] in (DIVIDED_FORMAT, INDEXER_FORMAT),
+            divided=document["format"] in (DIVIDED_FORMAT, EXTENDED_FORMAT),
         )
     except (KeyError, TypeError, ValueError, AttributeError, msgspec.ValidationError) as error:
         raise ModelRefused(f"{MANIFEST_FILE} is damaged: {error!r}") from error

@@ -93,6 +93,8 @@ class Division:
       lacks.
     - ``indexer_layers`` lists the layers that have a sparse-attention indexer, if only some do and the metadata does not
       say which. llama.cpp then infers them from the layer numbers, which differ in a shard.
+    - ``numbered_by_reader`` is true if the graph node of ``streams[0]`` has the number of the layer that reads it,
+      instead of the layer that computes it (Step 3.5).
     """
 
     cuts: tuple[Size, ...]
@@ -104,6 +106,12 @@ class Division:
     lead: Size = 0
     factors: tuple[Factor, ...] = ()
     indexer_layers: tuple[Size, ...] = ()
+    numbered_by_reader: bool = False
+
+    @property
+    def is_extended(self) -> bool:
+        """Whether the shards depend on fields that releases up to manifest format 5 would ignore."""
+        return bool(self.indexer_layers) or self.numbered_by_reader
 
     @property
     def column_widths(self) -> list[int]:

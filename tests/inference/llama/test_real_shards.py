@@ -10,9 +10,9 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 
 from meshd.models.formats.digest import make_manifest
 from meshd.models.formats.manifest import DIVIDED_FORMAT, format_of, read_manifest
-from tests.inference.llama.exactness import assert_divided_exactly
+from tests.inference.llama.exactness import assert_divided_exactly, assert_exact
 from tests.models.real_shapes import write_narrow
-from tests.models.tiny_gguf import stored
+from tests.models.tiny_gguf import stored, tiny_gguf
 
 pytestmark = [pytest.mark.gguf, pytest.mark.slow]
 
@@ -49,3 +49,11 @@ def test_a_cache_that_sessions_cannot_share_is_detected(tmp_path):
     source, folder = narrow("kimi-k3.1", tmp_path, 5)
     assert read_manifest(folder).survey.own_caches
     assert_divided_exactly(source, folder, prompt=PROMPT, tolerance=0.0)
+
+
+def test_step35_is_sharded_although_each_layer_renames_its_input(tmp_path):
+    """llama.cpp's own test writes no model of this architecture."""
+    source = tiny_gguf(tmp_path / "tiny.gguf", "step35", tied=False, factors=True)
+    folder = stored(source, tmp_path / "stored")
+    assert read_manifest(folder).survey.division.cuts == (1, 2, 3, 4, 5)
+    assert_exact(source, folder)

@@ -108,6 +108,8 @@ class RangePortFinder:
             return Port(self._survey.embedding, column, stream.width)
         if is_first_stream and self._division.last and block == len(self._layout.blocks) - 1:
             return Port(self._division.last, column, stream.width)
+        if is_first_stream and self._division.numbered_by_reader:
+            return _port(stream, block + 1, column)
         return _port(stream, block, column)
 
     def _block(self, layer: int) -> int:

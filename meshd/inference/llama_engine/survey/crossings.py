@@ -44,7 +44,12 @@ class Crossings:
         numbered = {at: _NUMBERED.fullmatch(node.name.decode()) for at, node in graph.nodes.items()}
         self._numbered = {at: (match[1], int(match[2])) for at, match in numbered.items() if match}
         self.output = next((name for name in _OUTPUTS if f"{name}-0" in graph.last_named), "")
-        names = [f"{self.output}-{layer}" for layer in range(count)]
+        # If each layer renames its input, the embedding lookup has that name too, and the outputs lose theirs.
+        self._numbered_by_reader = not self.output and self._lookup in self._numbered
+        if self._numbered_by_reader:
+            self.output = self._numbered[self._lookup][0]
+        self.output = self.output or graph.layer_output(count, self._width(self._lookup))
+        names = [f"{self.output}-{layer + self._numbered_by_reader}" for layer in range(count)]
         self._last = "" if names[-1] in graph.last_named else _LAST
         self._outputs = [graph.last_named.get(name, 0) for name in (*names[:-1], self._last or names[-1])]
         self.embedding = self._embedding() if all(self._outputs) else ""
@@ -73,6 +78,7 @@ class Crossings:
             looked_up=tuple(looked_up),
             id_layers=tuple(id_layers),
             lead=self._count if kept else int(bool(streams)),
+            numbered_by_reader=self._numbered_by_reader,
         )
 
     def factors(self) -> tuple[Factor, ...]:
@@ -98,6 +104,8 @@ class Crossings:
         This is the last node that depends on the embedding lookup but on no layer, and has the shape of a layer's
         output.
         """
+        if self._numbered_by_reader:
+            return f"{self.output}-0"
         graph = self._graph
         form = graph.nodes[self._outputs[0]].ne[:]
         for name, at in reversed(graph.last_named.items()):

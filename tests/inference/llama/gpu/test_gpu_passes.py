@@ -33,6 +33,7 @@ from tests.fakes.gpu import StandIn
 from tests.inference.llama.exactness import copy_of
 from tests.models import tiny_gguf as tiny
 from tests.models.library_ggufs import library_ggufs
+from tests.models.real_shapes import write_narrow
 
 pytestmark = pytest.mark.gguf
 
@@ -182,6 +183,14 @@ def _divided_logits(folder, gpus):
 def test_a_divided_model_gives_the_processors_logits(beside_gpu, tmp_path, name):
     source = library_ggufs(tmp_path, name, layers=6, changed={"context_length": 4096})[name][-1]
     folder = pull(str(source), ModelStore.under(tmp_path), quantised=True).path
+    found, truth = (beside_gpu(_divided_logits, folder, gpus) for gpus in ([GpuLimit(GPU, 3000)], []))
+    np.testing.assert_allclose(found, truth, atol=1e-6)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", ["glm-5.2", "kimi-k3.1"])
+def test_shards_with_sparse_attention_give_the_cpus_logits(beside_gpu, tmp_path, name):
+    folder = tiny.stored(write_narrow(name, tmp_path / "narrow.gguf", 7, kind="F32"), tmp_path / "stored")
     found, truth = (beside_gpu(_divided_logits, folder, gpus) for gpus in ([GpuLimit(GPU, 3000)], []))
     np.testing.assert_allclose(found, truth, atol=1e-6)
 
