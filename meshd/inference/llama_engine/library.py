@@ -43,6 +43,7 @@ from meshd.inference.llama_engine.graph.runner import GraphRunner, Rules
 from meshd.inference.llama_engine.graph.tap import GraphTap
 from meshd.inference.llama_engine.kernels.native import Kernels, kernels_for
 from meshd.inference.llama_engine.kernels.node_filter import NodeFilter
+from meshd.inference.llama_engine.kv.state_map import StateMap
 from meshd.inference.llama_engine.kv.window_cache import WindowCache
 from meshd.inference.llama_engine.library_log import ABORT_CALLBACK, LOG_CALLBACK, last_error, unlogged, watching_gpu
 from meshd.inference.llama_engine.weights.loading import ModelWeights, loading_warnings, rescale_attention
@@ -430,6 +431,35 @@ class Context:
         with watching_gpu() if self._on_gpu else contextlib.nullcontext():
             size = lib.llama_state_seq_get_data_ext(self._handle, data.ctypes.data_as(_U8), len(data), sequence, flags)
         return data[: size - len(self._suffix)]
+
+    @property
+    def can_map(self) -> bool:
+        """Whether `map_sequence` knows the caches' buffers. On a GPU, that takes a pass with `Pass.maps_state`."""
+        return bool(self._evaluator.cache_buffers)
+
+    def length_of(self, sequence: int) -> int:
+        """Return the position after a sequence's last token, including the tokens of a running pass."""
+        return int(lib.llama_memory_seq_pos_max(self._memory, sequence)) + 1
+
+    def map_sequence(self, sequence: int, size: int = 0, *, partly: bool = False) -> StateMap:
+        """Serialise a sequence like `read_sequence`, but without its tensor data.
+
+        Passing the expected ``size`` saves a scan of the cells. Raises EngineFailed if the state has another size.
+        """
+        flags = lib.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY if partly else 0
+        size = size or lib.llama_state_seq_get_size_ext(self._handle, sequence, flags)
+
+        def save(data: Array) -> None:
+            pointer = ctypes.cast(data.ctypes.data, _U8)
+            if lib.llama_state_seq_get_data_ext(self._handle, pointer, size, sequence, flags) != size:
+                raise EngineFailed(f"llama.cpp did not save a state of the expected {size} bytes")
+
+        return StateMap(size, save, self._evaluator.cache_buffers)
+
+    def read_spans(self, sequence: int, size: int, spans: Sequence[slice]) -> Array:
+        """Serialise a sequence of ``size`` bytes, copying only the tensor data within the byte ranges ``spans``."""
+        with watching_gpu() if self._on_gpu else contextlib.nullcontext():
+            return self.map_sequence(sequence, size).fill(spans)
 
     def write_sequence(self, sequence: int, data: bytes | memoryview, *, partly: bool = False) -> bool:
         """Restore a sequence from the output of `read_sequence`. Returns False if the KV pool is full."""

@@ -55,7 +55,7 @@ def test_no_bit_changes_when_sessions_take_turns_guess_wrongly_and_outgrow_the_r
     prompt = 200
     kernels = choose_kernels("auto", gpu="").kernels
     with closing(LlamaStage(model.path, layers, threads=1, kv_bytes=MB, kernels=kernels)) as stage:
-        assert any("cannot take its cache apart" in warning for warning in calibrate(stage).warnings)
+        assert not any("replicat" in warning for warning in calibrate(stage).warnings)
         stage.resize_kv(64 * MB)
 
         def step(state, start, rows, **more):

@@ -14,6 +14,7 @@ from meshd.inference.llama_engine.graph.passes import GraphPart
 
 BLOCK_NUMBER: Final = re.compile(r"(?:(?<=^blk\.)|(?<=_l))\d+(?=\.|$)")
 """This pattern matches the layer number in the name of a weight or cache tensor."""
+_CACHE_NAME: Final = re.compile(rb"\w+_l\d+")  # llama.cpp ends the name of each cache tensor with its layer number.
 
 _ADDRESS = ctypes.c_void_p
 _SIZE = ctypes.c_size_t
@@ -90,6 +91,12 @@ def block_of(tensor: GgmlTensor, default: int) -> int:
     """Return the number of the block that a weight or cache tensor belongs to, or ``default``."""
     number = BLOCK_NUMBER.search(tensor.name.decode())
     return int(number[0]) if number else default
+
+
+def cache_buffers(nodes: Iterable[GgmlTensor]) -> set[int]:
+    """Return the addresses of the ggml buffers of the caches that ``nodes`` are views of."""
+    viewed = map(GgmlTensor.from_address, {node.view_src for node in nodes if node.view_src})
+    return {tensor.buffer for tensor in viewed if tensor.op == operator("NONE") and _CACHE_NAME.fullmatch(tensor.name)}
 
 
 def cache_written(node: GgmlTensor) -> int | None:

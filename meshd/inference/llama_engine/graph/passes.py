@@ -40,6 +40,9 @@ class Pass:
     joined: bool = False  # If true, the tokens of the batch attend to each other without a causal mask.
     matmul: NodeRule | None = None  # In a decode pass, this can be a `MatmulPlan` that splits some of the matmuls.
     dry: bool = False  # A dry pass only allocates KV cells, and its results are ignored.
+    # This marks a dry pass whose state is inspected with `StateMap`. It computes nothing on the CPU, and finds the
+    # caches' buffers on a GPU.
+    maps_state: bool = False
     undoable: Mapping[int, int] = field(default_factory=dict)
 
 
@@ -61,6 +64,8 @@ class GraphPart:
 
 class Evaluator(Protocol):
     """Runs the forward passes of one llama.cpp context."""
+
+    cache_buffers: set[int]  # These are the addresses of the ggml buffers that are known to hold the context's caches.
 
     def see(self, node: int, ask: bool, _data: int) -> bool:
         """Handle llama.cpp's evaluation callback."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from meshd.inference.llama_engine.ggml import Array, CpuBackend, GgmlTensor, operator
-from meshd.inference.llama_engine.graph.nodes import needed_nodes, rotate
+from meshd.inference.llama_engine.graph.nodes import cache_buffers, needed_nodes, rotate
 from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
 from meshd.inference.llama_engine.graph.program import Program
 from meshd.inference.llama_engine.graph.recorder import GraphRecorder, RecordedGraph
@@ -43,6 +43,7 @@ class GraphRunner:
     """
 
     def __init__(self, backend: CpuBackend, rules: Rules, windows: WindowCache | None) -> None:
+        self.cache_buffers: set[int] = set()
         self._rules = rules
         self._backend = backend
         self._windows = windows
@@ -56,6 +57,7 @@ class GraphRunner:
         """Record a graph without computing it, set up the KV cache layout, and return the nodes by address."""
         self._recorder.record(process)
         nodes = self._recorder.present.nodes
+        self.cache_buffers = cache_buffers(nodes.values())
         if self._cache is None and buffers_are_known():
             self._cache = HeadMajorCache(list(nodes.values()))
         return nodes
@@ -63,6 +65,8 @@ class GraphRunner:
     def run(self, what: Pass, part: GraphPart, rows: Array, process: Callable[[], bool]) -> Array | None:
         if not self._recorder.record(process):
             return None
+        if what.maps_state:
+            return rows
         recording = self._recorder.present
         compiled = self._compiled(what, part, recording)
         if self._windows:

@@ -13,7 +13,7 @@ import numpy as np
 
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import COMPUTE, Array, GgmlTensor, function, operator, tensors_are_known
-from meshd.inference.llama_engine.graph.nodes import rotate, set_factor
+from meshd.inference.llama_engine.graph.nodes import cache_buffers, rotate, set_factor
 from meshd.inference.llama_engine.graph.passage import RangePorts, by_node
 from meshd.inference.llama_engine.graph.passes import HIDDEN_STATE, LOGITS, GraphPart, Pass
 from meshd.inference.llama_engine.kernels.node_filter import NodeFilter
@@ -30,6 +30,8 @@ class GraphTap:
     """
 
     def __init__(self, node_filter: NodeFilter) -> None:
+        self.cache_buffers: set[int] = set()
+        self._finds_buffers = False
         self._filter = node_filter
         self._error: Exception | None = None  # This holds the first exception that the callback raised in a pass.
         self._name = function("get_name", ctypes.c_char_p, _ADDRESS)
@@ -53,6 +55,8 @@ class GraphTap:
             return not ask
 
     def _see(self, node: int, ask: bool) -> bool:
+        if self._finds_buffers:
+            self.cache_buffers |= cache_buffers([GgmlTensor.from_address(node)])
         if self._divided is not None:
             return self._divided.see(node, ask)
         name = self._name(node)
@@ -78,6 +82,7 @@ class GraphTap:
 
     def run(self, what: Pass, part: GraphPart, rows: Array, process: Callable[[], bool]) -> Array | None:
         self._divided = None
+        self._finds_buffers = what.maps_state
         if part.passage is not None:
             self._divided = _RangeTap(part.passage, rows, logits=bool(part.leave))
             self._filter.select({LOGITS.encode(), *self._divided.tapped}, scalings=bool(part.passage.factors))
@@ -94,6 +99,8 @@ class GraphTap:
 
     def _checked(self, process: Callable[[], bool]) -> bool:
         """Call ``process`` and return its result, re-raising any exception from the evaluation callback."""
+        if self._finds_buffers:
+            self._filter.select_views()
         try:
             is_done = process()
             if self._error is not None:

@@ -47,3 +47,7 @@ class NodeFilter(ctypes.Structure):
         self.rotation = operator("ROPE") if rotations else _NO_OPERATOR
         self.scaling = operator("SCALE") if scalings else _NO_OPERATOR
         self.positions = None
+
+    def select_views(self) -> None:
+        """Forward the ``VIEW`` nodes of a new graph instead of its ``SCALE`` nodes, until the next `select`."""
+        self.scaling = operator("VIEW")

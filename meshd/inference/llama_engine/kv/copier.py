@@ -65,8 +65,11 @@ class LlamaCopier:
         return StateRows(start, end - start, planes, memoryview(log))
 
     def snapshots(self, state: RecurrentState, position: int) -> list[Bytes]:
-        sequence = state.sequence_at(position)
-        found = [(segment, segment.kv.snapshots(sequence, position)) for segment in self._segments.of(state.layers)]
+        sequence = state.own_sequence()
+        holder = state.sequence_at(position)
+        found = [
+            (segment, segment.kv.snapshots(sequence, position, holder)) for segment in self._segments.of(state.layers)
+        ]
         return [states.get(block, b"") for segment, states in found for block in segment.blocks.of(state.layers)]
 
     def write_rows(self, state: LlamaState, parts: Iterable[StateRows], end: int) -> None:

@@ -70,9 +70,9 @@ class DeferringKv(RecurrentKv):
         self._updates.by_sequence.pop(sequence, None)
         super().forget(sequence, start)
 
-    def snapshots(self, sequence: int, position: int, /) -> dict[int, Bytes]:
-        found = super().snapshots(sequence, position)
-        updates = self.deferred(sequence) or Updates(position, position)
+    def snapshots(self, sequence: int, position: int, holder: int, /) -> dict[int, Bytes]:
+        found = super().snapshots(sequence, position, holder)
+        updates = self.deferred(holder) or Updates(position, position)
         for recurrence, inputs in updates.between(updates.start, position).inputs.items():
             values = np.frombuffer(found[recurrence.block], np.float32)
             cell = values[-recurrence.cell_size :] if recurrence.cache.startswith(_LAST_CACHE) else values

@@ -27,10 +27,10 @@ _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 # This is the signature of ggml's tensor copy callback. It takes the buffer, tensor, data, offset and size.
 _COPY: Final = ctypes.CFUNCTYPE(None, _ADDRESS, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
 # The batched version takes the buffer, arrays of the other four arguments, and the array length.
-_COPY_MANY: Final = ctypes.CFUNCTYPE(None, *[_ADDRESS] * 5, _SIZE)
+COPY_MANY: Final = ctypes.CFUNCTYPE(None, *[_ADDRESS] * 5, _SIZE)
 
 
-class _Buffer(ctypes.Structure):
+class GgmlBuffer(ctypes.Structure):
     """The beginning of ``struct ggml_backend_buffer``, as every backend fills it in (ggml-backend-impl.h)."""
 
     _fields_ = [
@@ -46,10 +46,10 @@ class _Buffer(ctypes.Structure):
 
 @functools.cache
 def buffers_are_known() -> bool:
-    """Whether this build's buffer struct matches `_Buffer` and has no copy functions that would bypass the hooks."""
+    """Whether this build's buffer struct matches `GgmlBuffer` and has no copy functions that would bypass the hooks."""
     kind = backend_call("cpu_buffer_type", _ADDRESS)
     address = function("backend_buft_alloc_buffer", _ADDRESS, _ADDRESS, _SIZE)(kind, 192)
-    buffer = _Buffer.from_address(address)
+    buffer = GgmlBuffer.from_address(address)
     known = (buffer.kind, buffer.size) == (kind, 192) and not any([*buffer.copy_2d, buffer.set_many, buffer.get_many])
     function("backend_buffer_free", None, _ADDRESS)(address)
     return bool(known)
@@ -69,8 +69,8 @@ class HeadMajorCache:
         self._hooks = {
             "set_tensor": _COPY(partial(_copy, self._heads, True)),
             "get_tensor": _COPY(partial(_copy, self._heads, False)),
-            "set_many": _COPY_MANY(partial(_copy_many, self._heads, True)),
-            "get_many": _COPY_MANY(partial(_copy_many, self._heads, False)),
+            "set_many": COPY_MANY(partial(_copy_many, self._heads, True)),
+            "get_many": COPY_MANY(partial(_copy_many, self._heads, False)),
         }
         for address, heads in self._caches(nodes).items():
             cache = GgmlTensor.from_address(address)
@@ -78,7 +78,7 @@ class HeadMajorCache:
             memory = _bytes_at(cache.data, cells * cache.nb[1])
             self._heads[address] = np.frombuffer(memory, head).reshape(heads, cells).T
             for name, hook in self._hooks.items():
-                setattr(_Buffer.from_address(cache.buffer), name, ctypes.cast(hook, _ADDRESS))
+                setattr(GgmlBuffer.from_address(cache.buffer), name, ctypes.cast(hook, _ADDRESS))
 
     def _caches(self, nodes: Sequence[GgmlTensor]) -> dict[int, int]:
         """Return the head count of each cache that can be converted, keyed by address."""
@@ -125,17 +125,20 @@ def _copy(caches: dict[int, Array], stores: bool, _buffer: int, tensor: int, dat
         _transpose(cache, slice(offset // token_bytes, (offset + size) // token_bytes), data, size, stores=stores)
 
 
+def batch_arrays(*arguments: int) -> list[Array]:
+    """Return the tensors, data addresses, offsets and sizes of a `COPY_MANY` call, given its last five arguments."""
+    *arrays, count = arguments
+    return [np.frombuffer(_bytes_at(array, count * ctypes.sizeof(_SIZE)), np.uintp) for array in arrays]
+
+
 def _copy_many(caches: dict[int, Array], stores: bool, buffer: int, *arguments: int) -> None:
     """Copy many ranges into or out of the KV caches in one call.
 
     Batched decode interleaves the cells of different sessions, so each token can be a separate range.
     """
-    *arrays, count = arguments
-    tensors, data, offsets, sizes = (
-        np.frombuffer(_bytes_at(array, count * ctypes.sizeof(_SIZE)), np.uintp) for array in arrays
-    )
+    tensors, data, offsets, sizes = batch_arrays(*arguments)
     breaks: Array = np.flatnonzero((tensors[1:] != tensors[:-1]) | (data[1:] != (data + sizes)[:-1])) + 1
-    for start, end in pairwise([0, *breaks.tolist(), count]):
+    for start, end in pairwise([0, *breaks.tolist(), len(tensors)]):
         cache = caches.get(GgmlTensor.from_address(tensor := int(tensors[start])).view_src or tensor)
         if cache is None or end - start == 1:
             for at in range(start, end):

@@ -74,8 +74,11 @@ class SegmentKv(Protocol):
         """
         ...
 
-    def snapshots(self, sequence: int, position: int, /) -> dict[int, Bytes]:
-        """Return a sequence's recurrent states by block. ``position`` must be its end or a valid rollback position."""
+    def snapshots(self, sequence: int, position: int, holder: int, /) -> dict[int, Bytes]:
+        """Return a sequence's recurrent states by block. ``position`` must be its end or a valid rollback position.
+
+        ``holder`` is the sequence of the checkpoint at that position, or else ``sequence`` itself.
+        """
         ...
 
     def write(self, sequence: int, layers: LayerRange, rows: StateRows, end: int) -> None:

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import cached_property, partial
 
 import numpy as np
 
 from meshd.errors import Busy, EngineFailed
-from meshd.inference.llama_engine.ggml import Array, GgmlTensor
+from meshd.inference.llama_engine.ggml import Array, GgmlTensor, tensors_are_known
 from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
 from meshd.inference.llama_engine.graph.cell_lists import CellLists, lacks_cell_list
 from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
 from meshd.inference.llama_engine.graph.rules import NodeRule
+from meshd.inference.llama_engine.kv.head_major import buffers_are_known
+from meshd.inference.llama_engine.kv.inferred_format import RangeFormat
 from meshd.inference.llama_engine.kv.interface import SegmentKv
 from meshd.inference.llama_engine.kv.pool import DROPPED_SEQUENCE, PASS_ROWS, Pool, PoolShape
+from meshd.inference.llama_engine.kv.state_fields import SAMPLE_POSITIONS, Sample, infer_fields, require
 from meshd.inference.llama_engine.kv.state_format import SAMPLE_POSITION, SequenceFormat
 from meshd.inference.llama_engine.library import Context
 from meshd.inference.llama_engine.settings import SegmentSettings
@@ -149,7 +153,7 @@ class PlainKv(SegmentKv):
     def read(self, sequence: int, start: int, end: int) -> dict[int, Array]:
         return self._read_pool(sequence, start, end)
 
-    def snapshots(self, _sequence: int, _position: int, /) -> dict[int, Bytes]:
+    def snapshots(self, _sequence: int, _position: int, _holder: int, /) -> dict[int, Bytes]:
         return {}
 
     def write(self, sequence: int, layers: LayerRange, rows: StateRows, end: int) -> None:
@@ -185,8 +189,41 @@ class PlainKv(SegmentKv):
         return {block: np.concatenate([early[block], late[block]]) for block in early}
 
     @cached_property
-    def _format(self) -> SequenceFormat:
+    def _format(self) -> SequenceFormat | RangeFormat:
         """The format in which llama.cpp serialises a sequence of this slice. Raises EngineFailed if it is unknown."""
+        try:
+            return self._common_format
+        except EngineFailed:
+            samples = []
+            for positions in SAMPLE_POSITIONS:
+                with self._sample_sequence(positions) as sequence:
+                    samples.append(Sample(self.pool.context.map_sequence(sequence)))
+            return RangeFormat(infer_fields(samples, len(self._blocks.layout.blocks)), self._settings.kv_type)
+
+    @contextmanager
+    def _sample_sequence(self, positions: range, token: int = 0) -> Iterator[int]:
+        """Create a temporary sequence with ``token`` at ``positions``, and yield its id for `Context.map_sequence`."""
+        require(tensors_are_known() and buffers_are_known())
+        n = len(positions)
+        layers = self._blocks.layers
+        what = Pass(
+            sequences=[self._passing] * n, positions=list(positions), tokens=[token] * n, dry=True, maps_state=True
+        )
+        part = self._blocks.part(layers.start, layers.end, skips=False, stops=False)
+        self.fit_pass(n, n)
+        try:
+            self.run(what, part, self._zero_rows(n), [True] * n)
+            yield self._select(what).sequences[0]
+        finally:
+            self.forget(self._passing)
+
+    def _zero_rows(self, n: int) -> Array:
+        division = division_of(self._settings.metadata)
+        return np.zeros((n, division.width if division else self.pool.context.model.width), np.float32)
+
+    @cached_property
+    def _common_format(self) -> SequenceFormat:
+        """The format of a cache with only keys, values and recurrent states. Raises EngineFailed for any other."""
         caches = [self._blocks.like(layers) for layers in self._saved_caches()]
         states = self._blocks.like(recurrent_layers(self._settings.metadata))
         return SequenceFormat(self._sample(), self._passing, caches, states)
@@ -196,10 +233,9 @@ class PlainKv(SegmentKv):
         layers = self._blocks.layers
         division = division_of(self._settings.metadata)
         end = layers.end if division else layers.start + 1
-        row: Array = np.zeros((1, division.width if division else self.pool.context.model.width), np.float32)
         what = Pass(sequences=[self._passing], positions=[SAMPLE_POSITION], dry=True)
         part = self._blocks.part(layers.start, end, skips=self.skips_layers, stops=self._weights.can_stop_at(end))
-        self.run(what, part, row, [end == layers.end])
+        self.run(what, part, self._zero_rows(1), [end == layers.end])
         sample: bytes = self.pool.context.read_sequence(self._passing).tobytes()
         self.forget(self._passing)
         return sample

@@ -16,10 +16,10 @@ class RecurrentKv(PlainKv):
     # skipped layer would keep the old order.
     skips_layers = False
 
-    def snapshots(self, sequence: int, _position: int, /) -> dict[int, Bytes]:
+    def snapshots(self, _sequence: int, _position: int, holder: int, /) -> dict[int, Bytes]:
         form = self._format
         context = self.pool.context
-        context.share(sequence, self._passing, 0, 0)
+        context.share(holder, self._passing, 0, 0)
         data = context.read_sequence(self._passing)
         context.forget(self._passing)
         return form.snapshots(data)

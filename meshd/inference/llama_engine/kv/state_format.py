@@ -11,7 +11,8 @@ llama.cpp writes a prefix, a section for each attention cache (full, then slidin
     attention   streams, cells, a record for each cell, 4 numbers, each layer's keys, each layer's values
     recurrent   cells, position, 3 numbers, each layer's convolution state, each layer's linear state
 
-Each tensor has a 12-byte header with its type and row size.
+Each tensor has a 12-byte header with its type and row size. Parsing this common form needs only the public API. Any
+other form is handled by `inferred_format.py`, which relies on ggml's struct layouts.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from meshd.inference.worker.stage import Array
 # meshd infers llama.cpp's state format by serialising one token at this position. The value is easy to find in the
 # output, because it differs from every other number in a KV cell's record.
 SAMPLE_POSITION: Final = 2
+UNKNOWN_FORM: Final = "this version of llama.cpp stores the state of this architecture in an unknown form"
 # Every serialised state starts with a header of this size.
 _PREFIX_BYTES: Final = 8
 _TENSOR_HEADER_BYTES: Final = 12
@@ -75,7 +77,7 @@ class SequenceFormat:
         except (struct.error, ValueError):
             self._at = -1
         if self._at != len(sample):
-            raise EngineFailed("this version of llama.cpp stores the state of this architecture in an unknown form")
+            raise EngineFailed(UNKNOWN_FORM)
         self._sample = b""
 
     def _take(self, size: int) -> bytes:

@@ -3,30 +3,53 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
+from typing import Final
 
-from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.ggml import Array
+from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
 from meshd.inference.llama_engine.graph.cell_lists import CellLists, can_take_list
 from meshd.inference.llama_engine.graph.passes import Pass
 from meshd.inference.llama_engine.graph.rules import NodeRule
+from meshd.inference.llama_engine.kv.inferred_format import WholeFormat
 from meshd.inference.llama_engine.kv.pool import Pool, PoolShape
 from meshd.inference.llama_engine.kv.recurrent import RecurrentKv
+from meshd.inference.llama_engine.kv.state_fields import SAMPLE_IDS, SAMPLE_POSITIONS, Sample, infer_fields
 from meshd.inference.llama_engine.kv.swapping_pool import SwappingPool
 from meshd.inference.llama_engine.library import Context
-from meshd.models.gguf.architectures import WINDOW_KEY
+from meshd.inference.llama_engine.settings import SegmentSettings
+from meshd.inference.llama_engine.weights.interface import SegmentWeights
+from meshd.inference.worker.copying_stage import Bytes, StateRows
+from meshd.models.gguf.architectures import WINDOW_KEY, architecture_of
+from meshd.vocabulary import LayerRange
+
+# When a restore extends a session, its existing tokens move to the new state in chunks of this many, to bound memory.
+_MOVE_TOKENS: Final = 1024
 
 
 class SwappedKv(RecurrentKv):
-    """A KV cache that swaps one sequence at a time into the context. It does not support KV replication."""
+    """A KV cache that swaps one sequence at a time into the context."""
 
     pool: SwappingPool
 
+    def __init__(self, blocks: SegmentBlocks, weights: SegmentWeights, settings: SegmentSettings) -> None:
+        super().__init__(blocks, weights, settings)
+        # A restore assembles its sequence's state here, because llama.cpp can only load it whole.
+        self._incoming: dict[int, Array] = {}
+
+    def forget(self, sequence: int, start: int = 0) -> None:
+        self._incoming.pop(sequence, None)  # A failed restore ends with this call.
+        super().forget(sequence, start)
+
+    @property
+    def _window(self) -> int:
+        """The sliding window size, or 0. It comes from the metadata, because llama.cpp does not report it."""
+        metadata = self._settings.metadata
+        return int(metadata.get(f"{metadata['general.architecture']}.{WINDOW_KEY}", 0))
+
     def _new_pool(self, shape: PoolShape) -> Pool:
         settings = self._settings
-        name = settings.metadata["general.architecture"]
-        # The window size comes from the metadata, because llama.cpp does not report it for these models.
-        span = settings.metadata.get(f"{name}.{WINDOW_KEY}", 0)
-        shape = replace(shape, attention_span=span, recurrent=True)
+        shape = replace(shape, attention_span=self._window, recurrent=True)
         return SwappingPool(self._new_context, shape, settings.most_cells, settings.folder)
 
     def _context_maker(self, cells: int) -> partial[Context]:
@@ -38,5 +61,70 @@ class SwappedKv(RecurrentKv):
     def _select(self, what: Pass) -> Pass:
         return replace(what, sequences=self.pool.select(what.sequences))
 
-    def _saved_caches(self) -> list[set[int]]:
-        raise EngineFailed("llama.cpp cannot take its cache apart")
+    # --- KV replication ---
+
+    def sizes(self, block: int) -> tuple[int, int]:
+        return self._whole_format.widths[block], self._whole_format.snapshot_bytes[block]
+
+    def read(self, sequence: int, start: int, end: int) -> dict[int, Array]:
+        form = self._prepare_export()
+        tokens = self.pool.length_of(sequence)
+        data = self.pool.read_spans(sequence, form.size(tokens), form.plane_spans(tokens, start, end))
+        return form.planes(data, tokens, start, end)
+
+    def snapshots(self, sequence: int, position: int, holder: int, /) -> dict[int, Bytes]:
+        form = self._prepare_export()
+        tokens = self.pool.length_of(sequence)
+        checkpoint = self.pool.partial_state(holder)
+        data = self.pool.read_spans(sequence, form.size(tokens), form.snapshot_spans(tokens, position, checkpoint))
+        return form.snapshots(data, tokens, position, checkpoint)
+
+    def write(self, sequence: int, layers: LayerRange, rows: StateRows, end: int) -> None:
+        form = self._whole_format
+        if sequence not in self._incoming:
+            self._incoming[sequence] = self._extended(sequence, rows.start, end)
+        data = self._incoming[sequence]
+        blocks = self._blocks.of(layers).items()
+        planes = {block: rows.planes[index] for block, index in blocks}
+        form.put_planes(data, end, rows.start, rows.start + rows.n, planes)
+        if rows.start + rows.n == end:
+            form.put_snapshots(data, end, {block: rows.snapshots[index] for block, index in blocks})
+            self.pool.put(sequence, self._incoming.pop(sequence), end)
+
+    def _extended(self, sequence: int, have: int, end: int) -> Array:
+        """Return a state of ``end`` tokens that holds only the planes of the first ``have`` tokens of ``sequence``."""
+        data = self._whole_format.blank(0, end)
+        for start in range(0, have, _MOVE_TOKENS):
+            stop = min(have, start + _MOVE_TOKENS)
+            planes = {block: plane.ravel().data for block, plane in self.read(sequence, start, stop).items()}
+            self._whole_format.put_planes(data, end, start, stop, planes)
+        return data
+
+    def _prepare_export(self) -> WholeFormat:
+        """Return the state format, after finding the caches' buffers again if a resize has replaced a GPU's context."""
+        form = self._whole_format
+        if not self.pool.context.can_map:
+            self._samples(SAMPLE_POSITIONS[0], 0)
+        return form
+
+    @cached_property
+    def _whole_format(self) -> WholeFormat:
+        """The format in which llama.cpp serialises a sequence of this slice. Raises EngineFailed if it is unknown."""
+        reads_ids = self._blocks.reads_ids or architecture_of(self._settings.metadata).uncut
+        whole, checkpoints = zip(
+            *map(self._samples, SAMPLE_POSITIONS, SAMPLE_IDS if reads_ids else (0, 0)), strict=True
+        )
+        blocks = len(self._blocks.layout.blocks)
+        return WholeFormat(
+            infer_fields(whole, blocks),
+            infer_fields(checkpoints, blocks),
+            self._settings.kv_type,
+            window=self._window,
+            blocks=blocks,
+            vocabulary=self.pool.context.model.vocabulary,
+        )
+
+    def _samples(self, positions: range, token: int) -> list[Sample]:
+        """Return the whole and the partial state of a sequence that has ``token`` at ``positions``."""
+        with self._sample_sequence(positions, token) as sequence:
+            return [Sample(self.pool.context.map_sequence(sequence, partly=partly)) for partly in (False, True)]

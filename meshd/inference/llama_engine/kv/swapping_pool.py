@@ -11,9 +11,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from meshd.errors import EngineFailed
+from meshd.errors import Busy, EngineFailed
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.kv.pool import Pool, PoolShape
+from meshd.inference.llama_engine.kv.state_fields import require
 from meshd.inference.llama_engine.library import Context
 
 _ONLY_SEQUENCE: Final = 0  # The llama.cpp context holds one session at a time, always under this sequence id.
@@ -87,6 +88,33 @@ class SwappingPool(Pool):
             table.pop(sequence, None)
         if sequence == self._present:
             self._present = None
+
+    def length_of(self, sequence: int) -> int:
+        """Return the number of tokens in the state that `read_spans` returns, which includes those of a running pass."""
+        return self._tokens[sequence] if sequence in self._saved else self.context.length_of(_ONLY_SEQUENCE)
+
+    def read_spans(self, sequence: int, size: int, spans: Sequence[slice]) -> Array:
+        """Return a sequence's state of ``size`` bytes without swapping. Tensor data outside ``spans`` may be missing."""
+        if sequence not in self._saved:
+            return self.context.read_spans(_ONLY_SEQUENCE, size, spans)
+        require(len(self._saved[sequence]) == size)
+        return self._saved[sequence]
+
+    def partial_state(self, checkpoint: int) -> Array | None:
+        """Return the state that the sequence ``checkpoint`` holds, or None if that sequence is a session."""
+        return self._partial.get(checkpoint)
+
+    def put(self, sequence: int, state: Array, tokens: int) -> None:
+        """Replace a sequence with the serialised ``state``, which has ``tokens`` tokens. Raises Busy."""
+        more = tokens - self._tokens.get(sequence, 0)
+        if self.used + more > self.cells:
+            self.make_space(more)
+        if tokens > self.cells:
+            raise Busy("full: no memory for a replicated KV cache")
+        self.forget(sequence)
+        self._saved[sequence] = state
+        self._tokens[sequence] = tokens
+        self.used += more
 
     def _compact(self) -> None:
         self.used = self.live

@@ -75,7 +75,7 @@ class WindowedKv(PlainKv):
         if context.model.span != 1 or not self.cache.take_over(context.nodes, blocks, prunes=prunes):
             return False
         try:
-            return bool(self._format.widths or self.cache.widths)
+            return bool(self._common_format.widths or self.cache.widths)
         except EngineFailed:
             # llama.cpp ignores this model's window setting, and serialises these layers with the others.
             return False
