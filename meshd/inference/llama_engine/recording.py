@@ -5,12 +5,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from meshd.inference.llama_engine.ggml import tensors_are_known
+import numpy as np
+
+from meshd.inference.llama_engine.ggml import Array, tensors_are_known
 from meshd.inference.llama_engine.stage import LlamaStage
+from meshd.inference.worker.stage import Item
 from meshd.models.formats.manifest import read_facts
 from meshd.models.formats.qspec import MAX_PROMPT_TOKENS, PROMPTS
 from meshd.models.gguf.architectures import architecture_of, pieces_of
@@ -25,7 +29,33 @@ _RECORDED_WEIGHTS_BYTES: Final = 256 * MB
 _MAX_STAGE_LAYERS: Final = 8
 # The expected rounding error is measured at this batch size. It must stay below 64, where llama.cpp switches to a more
 # accurate attention kernel than the one used for the short prompts with which peers verify a node.
-_NOISE_BATCH_ROWS: Final = 48
+_NOISE_BATCH_ROWS: Final = 56
+
+
+class _RecordingStage(LlamaStage):
+    """A stage that can also batch the reference prompts of a model with recurrent layers.
+
+    llama.cpp batches recurrent sequences only if their lengths are equal, so shorter prompts are padded at the end,
+    which cannot affect their earlier positions. The items of a batch must be whole prompts, and cannot be continued.
+    """
+
+    def step(self, layers: LayerRange, items: Sequence[Item], *, logits: bool) -> list[Array]:
+        if not (self.plan.recurrent and self.packs) or len(items) == 1:
+            return super().step(layers, items, logits=logits)
+        outputs: dict[int, Array] = {}
+        waiting = sorted(range(len(items)), key=lambda index: -items[index].n)
+        while waiting:
+            length = items[waiting[0]].n
+            batch = waiting[: min(self.answer_rows // length, self.plan.sessions)]
+            del waiting[: len(batch)]
+            padded = [self._padded(layers, items[index], length) for index in batch]
+            outputs.update(zip(batch, super().step(layers, padded, logits=logits), strict=True))
+        return [outputs[index][: item.n] for index, item in enumerate(items)]
+
+    def _padded(self, layers: LayerRange, item: Item, length: int) -> Item:
+        """Return ``item`` with its last row repeated, in a temporary session whose state the next batch can reuse."""
+        rows = np.pad(item.rows, ((0, length - item.n), (0, 0)), mode="edge")
+        return replace(item, state=self.state(layers), n=length, emit=length, rows=rows)
 
 
 def float32_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterator[LlamaStage]:
@@ -57,7 +87,9 @@ def _few_layers(folder: Path, spec: ModelSpec, layers: LayerRange, *, precise: b
         later = [end for end in ends if end > start]
         here = LayerRange(start, max((end for end in later if end <= start + count), default=later[0]))
         start = here.end
-        stage = LlamaStage(folder, here, threads=device.cores(), kv_bytes=_KV_BUDGET_BYTES, precise=precise, brief=True)
+        stage = _RecordingStage(
+            folder, here, threads=device.cores(), kv_bytes=_KV_BUDGET_BYTES, precise=precise, brief=True
+        )
         _size_passes(stage)
         yield stage
         stage.close()
@@ -65,9 +97,12 @@ def _few_layers(folder: Path, spec: ModelSpec, layers: LayerRange, *, precise: b
 
 def _size_passes(stage: LlamaStage) -> None:
     """Set the batch size for running the reference prompts."""
+    plan = stage.plan
+    if plan.recurrent and plan.shares_passes and stage.mode.own_graphs and not (plan.single_rows or plan.uncut):
+        stage.packs = True
     if not stage.packs:
         return
-    if stage.plan.single_rows:
+    if plan.single_rows:
         # This model has a separate graph for single-token decode. Disable batching, except in float32, so that the
         # rounding error is measured on that graph.
         stage.packs = stage.mode.precise

@@ -58,7 +58,7 @@ def _weights_in_memory(piece: GgufSlice, settings: SegmentSettings) -> SegmentWe
         return PackedWeights(piece, settings.kernels, settings.packing_threads)
     model = Model(piece, repacked=settings.repacked, threads=settings.threads)
     if settings.precise and settings.backend:
-        return Float32Weights(model, settings.backend)
+        return Float32Weights(model, settings.backend, settings.threads)
     return LibraryWeights(model)
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
@@ -128,3 +129,24 @@ def test_shared_passes_give_the_gates_of_a_probes_own_passes(tmp_path, monkeypat
     alone, _ = expectation(folder, folder)
     for layers in (spec.whole, LayerRange(1, 2)):
         assert shared.gate(layers) == pytest.approx(alone.gate(layers), rel=0.1)
+
+
+@pytest.mark.slow
+def test_a_hybrid_models_prompts_are_batched_without_changing_its_qspec(tmp_path, monkeypatch):
+    passes = []
+    run_pass = LlamaStage._run
+    monkeypatch.setattr(LlamaStage, "_run", lambda *given, **how: passes.append(1) or run_pass(*given, **how))
+    monkeypatch.setattr("meshd.system.device.cores", lambda **_: 1)
+    folder = stored(tiny_gguf(tmp_path / "tiny.gguf", "qwen35moe", layers=4, tied=False), tmp_path / "m")
+    batched, spec = expectation(folder, tmp_path)
+    batched_passes = len(passes)
+    passes.clear()
+    monkeypatch.setattr("meshd.inference.llama_engine.recording._size_passes", lambda _stage: None)
+    alone, _ = expectation(folder, folder)
+    assert batched_passes < len(passes) / 5
+    for layers in (spec.whole, LayerRange(1, 2), LayerRange(2, 4)):
+        assert batched.gate(layers) == pytest.approx(alone.gate(layers), rel=0.1)
+    files = [QspecFile(each / "qspec.safetensors", spec) for each in (tmp_path, folder)]
+    for number, prompt in enumerate(files[0].golden):
+        got, wanted = (np.frombuffer(file.rows(number, 4, 0, len(prompt.ids)), np.float32) for file in files)
+        assert np.linalg.norm(got - wanted) <= 1e-4 * np.linalg.norm(wanted)

@@ -34,12 +34,13 @@ class LibraryWeights(SegmentWeights):
 class Float32Weights(LibraryWeights):
     """Weights that are multiplied in float32, whatever their type. They must not be repacked."""
 
-    def __init__(self, model: Model, backend: CpuBackend) -> None:
+    def __init__(self, model: Model, backend: CpuBackend, threads: int) -> None:
         super().__init__(model)
         self._backend = backend
+        self._threads = threads
 
     def rules(self, _what: Pass, /) -> list[NodeRule]:
-        return [Float32Matmuls(self._backend)]
+        return [Float32Matmuls(self._backend, self._threads)]
 
 
 class PackedWeights(LibraryWeights):
