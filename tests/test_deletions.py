@@ -21,7 +21,7 @@ REASONS = {
         models.download.variant:1 models.formats.checkpoint models.formats.manifest models.gguf.convert
         models.gguf.writer models.quantize.conversion models.spread.download:1 models.storage.store:2
         models.sources.folder models.sources.gguf_file models.sources.hub:1 models.sources.steps:1 models.sources.table
-        staging:1 system.disk cli.launch.command inference.llama_engine.kernels.build""",
+        staging:1 system.disk cli.launch.command inference.llama_engine.kernels.build models.download.early_trial""",
     "a file that this process has made under a new name": """
         chain.reuse.disk inference.llama_engine.weights.loading inference.llama_engine.weights.slices:1""",
     "a download's own file, in a folder that is named by a hash or a version": """
@@ -40,7 +40,7 @@ REASONS = {
         links.identity.read_key models.download.pull models.download.shared_progress models.presets:1
         models.storage.claims:1 models.storage.registry:1 models.typed_names node.leaving:1 node.log_file:1
         node.remote.choice:1
-        system.head_start cli.launch.trust""",
+        system.head_start cli.launch.trust models.download.repeated_import""",
     "an environment that meshd has made, its link, or a package in it": """
         fleet.device.environments:4 fleet.device.unpack install.bootstrap:5 install.engines:4 install.failed_trials:1
         install.llama:3 install.overlay:1 install.removal:4 install.upgrade.builds:1 install.upgrade.service:1

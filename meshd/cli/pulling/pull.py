@@ -261,6 +261,7 @@ def fetch(
                 quantize=quantize,
                 update=update or Update.LOCAL,
                 reuse=reuse,
+                early_trial=quantised,
                 allow_zeros=allow_zeros,
                 offline=state is not None and background.settings(state).offline,
             ),

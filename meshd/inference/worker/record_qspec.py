@@ -6,7 +6,7 @@ This is a separate process, so that pulling a model does not import torch. The r
 in float32, with at most one large layer or a few small ones in memory. The finished file is renamed into place. Two
 recordings on one device are byte-identical. Other devices may differ in a float's last bits (measured: 3e-6), far below
 a probe's tolerance. With ``--draft``, an interrupted recording leaves that temporary file, and the next run resumes
-from its last complete layer.
+from its last complete layer. A second run with the same draft waits for the first, and accepts its result.
 
 A quantised model also runs every prompt as a probe would. Its tolerances are set so that it passes with any choice of
 prompts, both for each single layer and for the ranges that start at each quarter of the model. A few layers at a time
@@ -25,8 +25,10 @@ import argparse
 import contextlib
 import hashlib
 import importlib
+import math
 import os
 import sys
+import time
 import traceback
 import zipfile
 from collections.abc import Callable, Iterator, Sequence
@@ -38,7 +40,7 @@ from typing import Final
 import numpy as np
 
 from meshd import system
-from meshd.errors import MeshdError, ModelRefused, StoreFull, WeightsDamaged
+from meshd.errors import MeshdError, ModelRefused, StateError, StoreFull, WeightsDamaged
 from meshd.inference.engines import engine_of
 from meshd.inference.tolerance import COMPARED, STEPS, later_starts, least_noise
 from meshd.inference.worker.rows import row_bytes
@@ -51,12 +53,13 @@ from meshd.models.formats.qspec import DISK_FULL, REFUSED, QspecWriter, golden_p
 from meshd.models.formats.spec import added_tokens
 from meshd.models.gguf.architectures import pieces_of, stride_of
 from meshd.models.gguf.embedder import embedder_in
+from meshd.models.source_watch import version_of
 from meshd.models.storage import backup
 from meshd.system.deletion import delete_own
 from meshd.system.job_lines import JobLine
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
-# A recording waits this long for the lock. An interrupted recording holds it until its current layer is finished.
+# A recording waits this long for another recording of the same model that makes no progress.
 _LOCK_WAIT_S: Final = 600.0
 # This many of the most likely tokens are tracked per position, to measure how far rounding noise shifts their logits.
 _TOP_CANDIDATES: Final = 8
@@ -87,6 +90,7 @@ def record(
     must be on the same disk. If ``layers`` stop before the model's end, the temporary file is the result.
     """
     out = out or folder / QSPEC_FILE
+    earlier_version = version_of(out)
     manifest = read_manifest(folder)
     if manifest.missing_files:
         raise ModelRefused(f"{folder} lacks {manifest.missing_files[0]}: a qspec needs every layer")
@@ -105,7 +109,10 @@ def record(
         starts = later_starts(spec.boundaries(stride_of(read_facts(folder).values)))
     whole = False
     try:
-        with disk_errors(out.parent), lock.held(_LOCK_WAIT_S):
+        with disk_errors(out.parent), _locked(lock, notes, lambda done: progress(done, spec.num_layers)):
+            is_recorded_meanwhile = version_of(out) not in (None, earlier_version)
+            if is_recorded_meanwhile:
+                return out
             notes.touch()
             recording = Recording(QspecWriter(path, spec, prompts, starts), notes, len(prompts))
             total = len(layers) * (2 if quantised else 1)
@@ -132,6 +139,26 @@ def record(
             saved_noise = (noise_of(path, boundary) for boundary in range(layers.start + 1, layers.end))
             delete_own(path.parent, [path, notes, *saved_noise, lock.path])
     return out
+
+
+@contextlib.contextmanager
+def _locked(lock: FileLock, notes: Path, progress: Callable[[int], None]) -> Iterator[None]:
+    """Hold a draft's ``lock``. While another recording has it, report how many layers that one has recorded."""
+    recorded = 0
+    deadline = time.monotonic() + _LOCK_WAIT_S
+
+    def follow() -> None:
+        nonlocal recorded, deadline
+        with contextlib.suppress(OSError):  # The notes exist only between the other recording's start and its end.
+            if (layers := len(notes.read_bytes().split()) - 1) > recorded:
+                recorded = layers
+                deadline = time.monotonic() + _LOCK_WAIT_S
+                progress(recorded)
+        if time.monotonic() > deadline:
+            raise StateError(f"another trial run of this model has made no progress for {_LOCK_WAIT_S:g} s")
+
+    with lock.held(math.inf, follow):
+        yield
 
 
 class Recording:
@@ -277,13 +304,13 @@ def _fill_quantised(
 
     ``progress`` counts each layer twice, once for each of the two tasks.
     """
-    parts = list(share.parts())
-    saved = [at for at, part in enumerate(parts) if at and _may_resume(recording, part.layers.start, len(prompts))]
+    inner = [piece.start for piece in share.pieces(share.layers)[1:]]
+    start = max((each for each in inner if _may_resume(recording, each, len(prompts))), default=share.layers.start)
 
     def tell(before: int, done: int) -> None:
         progress(before + done)
 
-    for part in parts[max(saved, default=0) :]:
+    for part in replace(share, layers=LayerRange(start, share.layers.end)).parts():
         before = 2 * (part.layers.start - share.layers.start)
         rankings = _fill(recording, prompts, part, partial(tell, before))
         recording.flush()
@@ -401,8 +428,8 @@ def _measure_noise(
 def _served(stage: Stage, layers: LayerRange, prompts: Sequence[Array]) -> list[Array]:
     """Run the hidden states of all prompts through ``layers``, with the same rounding as when a node is verified.
 
-    The prompts are batched, which changes only the order of summation. Recurrent layers use different formulas for
-    prefill and decode, so they run one prompt at a time, exactly as in a verification.
+    The prompts are batched, which changes only the order of summation. If the stage cannot batch them, they run one
+    at a time, exactly as in a verification.
     """
     if not stage.packs:
         return [_run_as_verification(stage, layers, rows) for rows in prompts]

@@ -22,7 +22,7 @@ from meshd.models.download.draft_head_sources import DraftHeadSource
 from meshd.models.download.huggingface.hub import SMALL_FILES
 from meshd.models.download.projector_sources import ProjectorSource
 from meshd.models.download.variant import share_files
-from meshd.models.files import Progress, disk_errors
+from meshd.models.files import disk_errors
 from meshd.models.formats.checkpoint import (
     INDEX_FILE,
     refuse_not_finite,
@@ -87,7 +87,7 @@ def assemble(
             with context.watch.guarding(source.local_files()):
                 filled = source.fill(folder, scratch, begin, context)
             source = source.pinned()
-        _finish(source, folder, filled, context.report, record, projector=projector, draft_head=draft_head)
+        _finish(source, folder, filled, context, record, projector=projector, draft_head=draft_head)
         if filled.spread is not None:
             return _install_spread(folder, source.name, filled.spread, context)
         _refuse_incomplete_update(folder, source, store.find(source.name))
@@ -161,7 +161,7 @@ def _finish(
     source: Source,
     folder: Path,
     filled: Filled,
-    report: Progress,
+    context: PullContext,
     record: Record | None,
     *,
     projector: SidecarRecord | None,
@@ -171,6 +171,7 @@ def _finish(
 
     A model with a missing file is accepted, because its other layers can still be served, but it gets no qspec.
     """
+    report = context.report
     origin = f"{source.KIND}:{Path(source.place).name}"
     elsewhere = filled.spread.tensors if filled.spread else None
     opened = open_folder(folder)
@@ -197,6 +198,8 @@ def _finish(
     if manifest.missing_files:
         return
     opened.tensors_of(manifest.spec.whole)
+    if context.early_trial is not None:
+        context.early_trial.hand_over(manifest.spec)
     if record is not None:
         unflushed = {tensor.file for tensor in tensors}.difference(filled.flushed)
         with _flushing([folder / file for file in sorted(unflushed)]):

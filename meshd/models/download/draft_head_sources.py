@@ -169,6 +169,11 @@ class _HeadSearch:
         write_gguf(self._target, keys, parts, lambda share: self._context.report(stage, int(share * total), total))
 
 
+def is_draft_head(name: str) -> bool:
+    """Return whether a file is named like a separately published draft head."""
+    return bool(_HEAD_FILE_PATTERN.fullmatch(PurePosixPath(name).name))
+
+
 def _candidates(files: FilesBeside, *, built_in: bool) -> Iterator[str]:
     """Yield the names of the files that may contain the draft head, best first."""
     own = files.model_file()
@@ -183,7 +188,7 @@ def _candidates(files: FilesBeside, *, built_in: bool) -> Iterator[str]:
 
     if built_in:
         yield own
-    heads = (name for name in files.names() if _HEAD_FILE_PATTERN.fullmatch(PurePosixPath(name).name))
+    heads = (name for name in files.names() if is_draft_head(name))
     yield from sorted(named_after(own, heads, files), key=order)
 
 

@@ -12,7 +12,7 @@ raise ModelNotFound, ModelRefused, StoreFull, StateError, UsageError, or LocalEr
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -21,8 +21,10 @@ from meshd.errors import DoesNotFit, LocalError, MeshdError, ModelRefused, Store
 from meshd.models.catalog import is_short_name
 from meshd.models.download.assemble import Record, assemble, check_tokenizer, prepare_small_files
 from meshd.models.download.draft_head_sources import DraftHeadSource
+from meshd.models.download.early_trial import EarlyTrial
 from meshd.models.download.other_stores import LM_STUDIO, OLLAMA, FoundModel, find_elsewhere
 from meshd.models.download.projector_sources import ProjectorSource
+from meshd.models.download.repeated_import import import_with_receipt, imported_copy
 from meshd.models.download.shared_progress import SharedProgress
 from meshd.models.download.updates import Update, unchecked_warning, user_overrides
 from meshd.models.download.variant import Variant
@@ -93,6 +95,7 @@ class PullOptions:
     offline: bool = False
     # If this is true, local weights are not scanned for the zero-filled holes of an incomplete download.
     allow_zeros: bool = False
+    early_trial: bool = False  # If this is true, a large GGUF's trial run begins while its weights arrive.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -260,7 +263,7 @@ class _Pull:
         """Pull a model from a local path or from the Hub."""
         source = recognise(name, quantised=self.quantised, known=self.store.names())
         source = source.obtainable(self.context)
-        model = self.take(source, seeks_new="@" in name)
+        model = self.take(source, seeks_new="@" in name, may_skip_copy=self.options.variant is None)
         if source.local and not self.options.reuse and set_preset(self.store, model.name, model.spec.digest, NO_PRESET):
             self.warn(f"{model.name} now means this file alone, without its former system prompt and parameters")
         return model
@@ -314,10 +317,11 @@ class _Pull:
 
     # --- pulling from the source --------------------------------------------------------------------------------------
 
-    def take(self, source: Source, *, seeks_new: bool = False) -> StoredModel:
+    def take(self, source: Source, *, seeks_new: bool = False, may_skip_copy: bool = False) -> StoredModel:
         """Pull the model from one source.
 
-        If ``seeks_new`` is true, also look for a vision projector that the stored model did not have before.
+        If ``seeks_new`` is true, also look for a vision projector that the stored model did not have before. If
+        ``may_skip_copy`` is true and a local GGUF is unchanged since its import, the stored model is only verified.
         """
         turn = self.progress.turn(self.store.pull_lock(source.place), source.name, self.warn)
         with turn, self.store.downloads.running(self.context.download_key(source), source.name):
@@ -328,6 +332,8 @@ class _Pull:
             try:
                 if fingerprint and self.options.reuse:
                     model = self._import_unless_unchanged(source, self.store.receipt(fingerprint))
+                elif may_skip_copy and (held := imported_copy(source, self.context)):
+                    model = self._install(source, held, seeks_new=True)
                 else:
                     model = self._pull_if_outdated(source, seeks_new=seeks_new)
             except (ModelRefused, StoreFull) as error:
@@ -403,8 +409,10 @@ class _Pull:
             seeks_head = seeks_new or not self.options.reuse
             held = ProjectorSource(source, self.context).complete(held, layers, seeks_new=seeks_new)
             held = DraftHeadSource(source, self.context).complete(held, layers, seeks_new=seeks_head)
-        if held is None or self.options.variant is not None:
+        if self.options.variant is not None:
             return self._assemble(source, held)
+        if held is None:
+            return import_with_receipt(source, self.context, lambda: self._assemble(source, None))
         if self.hooks.record is not None and self.options.layers is None and not held.qspec.is_file():
             # The reference outputs (qspec) are missing if the earlier pull had no inference engine, or was triggered by
             # a request.
@@ -457,7 +465,9 @@ class _Pull:
 
         mmproj = variant.mmproj or source.projector
         before = self.store.digests()
-        model = assemble(source, held, self.context, record=self.hooks.record, settle=settle, mmproj=mmproj)
+        with closing(EarlyTrial(self.store, self.warn)) as trial:
+            context = replace(self.context, early_trial=trial if self.options.early_trial else None)
+            model = assemble(source, held, context, record=self.hooks.record, settle=settle, mmproj=mmproj)
         former = before.get(model.name, model.spec.digest)
         if former != model.spec.digest and fallback_name(model.name, former) not in before:
             self._give_up_replaced(model.name, former)

@@ -144,6 +144,14 @@ def noise_of(draft: Path, boundary: int) -> Path:
     return draft.with_suffix(f".{boundary}")
 
 
+def relabel(draft: Path, provisional: str, digest: str) -> None:
+    """Replace the ``provisional`` digest in an unfinished qspec, which was begun before all weights were known."""
+    with draft.open("r+b") as file:
+        header = file.read(min(int.from_bytes(file.read(8), "little"), HEADER_CAP_BYTES))
+        file.seek(8)
+        file.write(header.replace(provisional.encode(), digest.encode()))
+
+
 @dataclass(frozen=True, slots=True)
 class RecordedPrompt:
     """A fixed test prompt and the model's reference predictions for it.

@@ -19,7 +19,7 @@ import msgspec
 from meshd import system
 from meshd.errors import ModelRefused
 from meshd.models.files import Progress, drop_page_cache
-from meshd.models.formats.checkpoint import TensorPlan, read_raw_header, write_safetensors
+from meshd.models.formats.checkpoint import TensorInfo, TensorPlan, read_raw_header, write_safetensors
 from meshd.models.formats.digest import hash_tensor
 from meshd.models.gguf.keep import stored_form
 from meshd.models.gguf.reader import GgufTensor
@@ -45,11 +45,19 @@ class LayerCopy:
         self._unwanted = threading.Event()
         self._flushes: list[Future[None]] = []
         self.checksums: list[Sha256WithChecksum] = []  # `run` fills this with one checksum per tensor.
+        # `run` calls this with the hashes of newly written tensors, and with checksums that include theirs.
+        self.on_written: Callable[[Mapping[str, str], Sequence[Sha256WithChecksum]], None] = lambda *_: None
 
     @property
     def lacking_bytes(self) -> int:
         """The additional disk space that the copy needs. A file that must be rewritten reuses its own space."""
         return sum(max(0, size - self._stored_bytes(file)) for file, size in self._sizes.items())
+
+    @property
+    def tensors(self) -> dict[str, TensorInfo]:
+        """Each tensor's file, shape and size. The offsets are placeholders."""
+        forms = ((file, *stored_form(tensor)) for file, tensors in self._files.items() for tensor in tensors)
+        return {name: TensorInfo(name, file, dtype, shape, 0, size) for file, name, dtype, shape, size in forms}
 
     def _stored_bytes(self, file: str) -> int:
         try:
@@ -76,6 +84,7 @@ class LayerCopy:
                 while wait([copy], _PROGRESS_INTERVAL_S).not_done:
                     progress("copy", min(sum(self._done_bytes.values()), total - 1), total)
                 hashes |= copy.result()
+                self.on_written(copy.result(), self.checksums)
             for flush in self._flushes:
                 flush.result()
         finally:

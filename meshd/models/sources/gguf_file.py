@@ -100,6 +100,9 @@ class GgufFileSource(Source):
         def begin() -> None:
             filled.survey = survey_gguf(model, folder)
             settle(folder)
+            if trial := context.early_trial:
+                trial.begin(folder, place, copy.tensors, filled.survey, lacking_bytes=copy.lacking_bytes)
+                copy.on_written = trial.advance
 
         # Only a few files are copied in the background while `begin` validates the model. More would saturate a slow
         # disk, and the validation could time out.

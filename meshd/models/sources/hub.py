@@ -314,6 +314,9 @@ class HubSource(Source):
         survey = survey_gguf(found.model, folder)
         settle(folder)
         if keepers is None:
+            if trial := context.early_trial:
+                trial.begin(folder, download.folder, download.tensors, survey, lacking_bytes=download.lacking_bytes)
+                download.on_written = trial.advance
             hashes = download.run(context.report)
             link_all(download.folder, files, folder)
             return Filled(hashes, survey, flushed=files.keys(), checksums=download.checksums)

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import ClassVar, Protocol
 
 from meshd.errors import ModelRefused
+from meshd.models.download.early_trial import EarlyTrial
 from meshd.models.download.huggingface.hub import HubRepository
 from meshd.models.files import Progress
 from meshd.models.formats.manifest import Manifest, Provenance
@@ -48,6 +49,7 @@ class PullContext:
     keepers: KeeperRoom | None = None  # These devices store the layers that do not fit on this disk.
     allow_zeros: bool = False  # This is true if the user confirmed that the local files are complete.
     watch: SourceWatch = field(default_factory=SourceWatch)
+    early_trial: EarlyTrial | None = None  # If this is set, the trial run begins while the weights arrive.
 
     def download_key(self, source: Source) -> str:
         """Return the name of a source's download in the store."""

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from meshd.errors import ModelRefused
+from meshd.errors import ModelRefused, StateError
 from meshd.models.download.pull import pull
+from meshd.models.files import FileLock
 from meshd.models.formats.qspec import REFUSED, TEMPORARY_QSPEC_FILE, QspecFile, noise_of, notes_of
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange
 from tests.models.tiny_gguf import tiny_gguf
+from tests.rooms import PATIENCE_S
 
 pytest.importorskip("llama_cpp")
 
@@ -101,3 +105,30 @@ def test_nothing_is_recorded_of_damaged_weights(model):
     assert done.returncode not in (0, REFUSED)  # so it is tried again after the repair
     assert "blk.2" in done.stderr
     assert not model.qspec.exists()
+
+
+@pytest.mark.slow
+def test_a_second_recording_follows_the_first_and_accepts_its_result(model, tmp_path):
+    draft = tmp_path / TEMPORARY_QSPEC_FILE
+    is_following = threading.Event()
+    second = []
+
+    def follow(_done, total):
+        assert total == model.spec.num_layers, "a recording of its own would count each layer twice"
+        is_following.set()
+
+    def start_second(_done, _total):
+        if not second:
+            second.append(pool.submit(record, model.path, progress=follow, draft=draft))
+            assert is_following.wait(PATIENCE_S)
+
+    with ThreadPoolExecutor(1) as pool:
+        record(model.path, progress=start_second, draft=draft)
+    assert second[0].result() == model.qspec
+
+
+def test_a_stalled_recording_is_not_awaited_forever(model, tmp_path, monkeypatch):
+    monkeypatch.setattr("meshd.inference.worker.record_qspec._LOCK_WAIT_S", 0.0)
+    draft = tmp_path / TEMPORARY_QSPEC_FILE
+    with FileLock(notes_of(draft).with_suffix(".lock")).held(0), pytest.raises(StateError, match="no progress"):
+        record(model.path, draft=draft)

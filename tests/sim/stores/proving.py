@@ -26,7 +26,7 @@ from meshd.inference.text.text import TemplateFacts
 from meshd.models.files import disk_errors
 from meshd.models.formats.checkpoint import QSPEC_FILE
 from meshd.models.formats.manifest import read_manifest
-from meshd.models.formats.qspec import DISK_FULL, REFUSED
+from meshd.models.formats.qspec import DISK_FULL, REFUSED, TEMPORARY_QSPEC_FILE, noise_of, notes_of
 from meshd.models.formats.spec import open_folder
 from meshd.models.gguf.reader import GgufTensor
 from meshd.models.sharing.fetch import Fetcher
@@ -170,6 +170,22 @@ async def _run_recorder(command, *, on_line, **_options) -> JobResult:
     return JobResult(0, b"", "")
 
 
+class _EarlyRecorder:
+    """Leaves the files of a recording that stops after ``layers``."""
+
+    def __init__(self, folder, layers):
+        open_folder(folder).tensors_of(layers)
+        draft = folder / TEMPORARY_QSPEC_FILE
+        for path in (draft, notes_of(draft), noise_of(draft, layers.end)):
+            path.write_bytes(bytes(8))
+
+    def has_finished(self):
+        return True
+
+    def stop(self):
+        """Do nothing, because no process runs."""
+
+
 async def _probe(_loader, engine, _expected) -> str:
     engine.is_proven = True
     return ""
@@ -221,6 +237,7 @@ def simulated_imports() -> Iterator[None]:
         "meshd.models.gguf.reader.GgufTensor.pieces": pieces,
         "meshd.models.gguf.layer_copy.ThreadPoolExecutor": _InlineExecutor,
         "meshd.models.download.assemble.ThreadPoolExecutor": _InlineExecutor,
+        "meshd.models.download.early_trial._Recorder": _EarlyRecorder,
         "meshd.models.formats.qspec._SLOW_BYTES": 1,
         "meshd.inference.engines.EngineKind.installed": True,
         "meshd.inference.text.trial.try_chat": lambda _: TemplateFacts(),

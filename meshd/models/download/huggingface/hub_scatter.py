@@ -121,6 +121,8 @@ class ScatteredDownload:
         self.tensors: dict[str, TensorInfo] = {}
         self._own = _LocalLayerFiles(self.folder)
         self.checksums: list[Sha256WithChecksum] = []  # `run` fills this with one checksum per tensor.
+        # `run` calls this with the hashes of newly written tensors, and with checksums that include theirs.
+        self.on_written: Callable[[Mapping[str, str], Sequence[Sha256WithChecksum]], None] = lambda *_: None
         self._beginnings = {remote: header for header, remote in remotes.items()}
         self._headers = {name: encode_header(map(stored_form, tensors)) for name, tensors in files.items()}
         placed: dict[Path, list[_Extent]] = {header: [] for header in remotes}
@@ -188,6 +190,7 @@ class ScatteredDownload:
         excerpts = list(self._repository.excerpts.get(remote, ()))
         whole = self._repository.check_of(remote)
         hashes = {extent.tensor: Sha256WithChecksum() for extent in extents if extent.tensor}
+        remaining = {name: self.tensors[name].size_bytes for name in hashes}
         # Each byte is hashed twice. Without SHA-256 instructions one core cannot keep up with a fast link, so a second
         # thread computes the whole-file hash.
         with ThreadPoolExecutor(1) as beside, contextlib.closing(self._pieces(remote, extents, layers)) as pieces:
@@ -196,7 +199,11 @@ class ScatteredDownload:
                 hashing.result()
                 hashing = beside.submit(whole.update, piece)
                 if extent.tensor:
-                    hashes[extent.tensor].update(piece)
+                    checksum = hashes[extent.tensor]
+                    checksum.update(piece)
+                    remaining[extent.tensor] -= len(piece)
+                    if not remaining[extent.tensor]:
+                        self.on_written({extent.tensor: checksum.hexdigest()}, [checksum])
                 advance("hash" if extent.is_held else "download", len(piece))
         try:
             self._repository.require_intact(remote, whole)
