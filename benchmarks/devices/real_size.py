@@ -52,6 +52,7 @@ PARTS = os.environ.get("REAL_SIZE_PARTS", "install file room hub faults").split(
 MODELS = os.environ.get("REAL_SIZE_MODELS", "experts dense").split()
 AGAINST = os.environ.get("REAL_SIZE_AGAINST")
 QUESTION = "What is the capital of France?"
+HUB_MODEL = "org/name:Q4_K_M"
 HUB_BYTES_PER_S = 100_000_000
 FETCHED_BYTES = 7_000_000_000
 KILLS = 20
@@ -65,7 +66,7 @@ def run() -> None:
     if "install" in PARTS:
         installations(out)
     FOLDER.mkdir(exist_ok=True)
-    for file in map(_file_of, MODELS):
+    for file in map(file_of, MODELS):
         row = partial(out.row, model=file.stem, gb=file.stat().st_size / 1e9)
         if "file" in PARTS or "room" in PARTS:
             _from_file(row, file)
@@ -75,7 +76,7 @@ def run() -> None:
             _with_faults(row, file)
 
 
-def _file_of(model: str) -> Path:
+def file_of(model: str) -> Path:
     makers = {"experts": lambda: random_experts(FOLDER, granite(), 28), "dense": lambda: random_gguf(FOLDER, "16B")}
     return makers[model]() if model in makers else Path(model).absolute()
 
@@ -132,7 +133,7 @@ def _device() -> Iterator[_Device]:
             device.stop()
 
 
-def _uncache(*files: Path) -> None:
+def uncache(*files: Path) -> None:
     os.sync()
     for file in files:
         drop_page_cache(file)
@@ -146,7 +147,7 @@ def _from_file(row, file: Path) -> None:
     copy_s = _copy_s(file) if is_compared else None
     server_s = _server_s(file) if is_compared and llama_server.FOLDER else None
     with _device() as device:
-        _uncache(file)
+        uncache(file)
         first = device.first_token(file)
         answered_at = time.monotonic()
         until(device.model.qspec.is_file, "the trial run has ended", PATIENCE_S)
@@ -156,7 +157,7 @@ def _from_file(row, file: Path) -> None:
         until(lambda: "are verified" in device.log, "the device is proven", PATIENCE_S)
         device.stop()
         if is_compared:
-            _uncache(*device.model.path.iterdir())
+            uncache(*device.model.path.iterdir())
             second = device.first_token(device.model.name)
             row(what="second start", **second, server_s=server_s, ratio=server_s and second["seconds"] / server_s)
             device.stop()
@@ -166,14 +167,14 @@ def _from_file(row, file: Path) -> None:
 
 def _copy_s(file: Path) -> float:
     with tempfile.TemporaryDirectory(dir=FOLDER) as folder:
-        _uncache(file)
+        uncache(file)
         began = time.monotonic()
         subprocess.run(["cp", "--reflink=never", file, folder], check=True)
         return time.monotonic() - began
 
 
 def _server_s(file: Path) -> float:
-    _uncache(file)
+    uncache(file)
     question = {"messages": [{"role": "user", "content": QUESTION}], "max_tokens": 1}
     began = time.monotonic()
     with llama_server.llama_server(file) as url:
@@ -183,25 +184,32 @@ def _server_s(file: Path) -> float:
 
 def _in_room(row, device: _Device) -> None:
     measure = partial(two_devices.measure, device.store.root, device.model.name, later=False)
-    _uncache(*device.model.path.iterdir())
+    uncache(*device.model.path.iterdir())
     row(what="from a neighbour", **two_devices.transfer(device.store.root, device.model.name, FETCHED_BYTES))
-    _uncache(*device.model.path.iterdir())
+    uncache(*device.model.path.iterdir())
     row(what="two devices", **asdict(measure()))
     if AGAINST:
-        _uncache(*device.model.path.iterdir())
+        uncache(*device.model.path.iterdir())
         row(what="two devices", against=AGAINST, **asdict(measure(Path(AGAINST), questions_s=0)))
 
 
 # --- from the hub -----------------------------------------------------------------------------------------------------
 
 
-def _from_hub(row, file: Path) -> None:
-    with tempfile.TemporaryDirectory(dir=FOLDER) as folder, Hub(Path(folder)).running() as hub, _device() as device:
+@contextmanager
+def hub_with(file: Path) -> Iterator[Hub]:
+    """Run a throttled hub on loopback that serves ``file`` as `HUB_MODEL`."""
+    with tempfile.TemporaryDirectory(dir=FOLDER) as folder, Hub(Path(folder)).running() as hub:
         served = hub.folder / "name-Q4_K_M.gguf"
         served.symlink_to(file)
         hub.etag_of(served)
         hub.bytes_per_s = HUB_BYTES_PER_S
-        first = device.first_token("org/name:Q4_K_M", HF_ENDPOINT=hub.endpoint)
+        yield hub
+
+
+def _from_hub(row, file: Path) -> None:
+    with hub_with(file) as hub, _device() as device:
+        first = device.first_token(HUB_MODEL, HF_ENDPOINT=hub.endpoint)
         download_s = file.stat().st_size / HUB_BYTES_PER_S
         row(what="run from the hub", **first, download_s=download_s, ratio=first["seconds"] / download_s)
 
