@@ -160,6 +160,7 @@ class Trace(Struct, frozen=True, array_like=True):
     # This lists the nodes that hold the stage's replicated KV cache. It is sent only when the list changes.
     standbys: Annotated[tuple[tuple[HexNodeId, LayerRange], ...], Meta(max_length=MAX_STANDBYS)] = ()
     others: Count = 0
+    replicated: Position = 0  # The stage's standbys could restore this many positions of all its layers.
 
 
 _Trail = Annotated[tuple[Trace, ...], Meta(max_length=MAX_HOPS)]
@@ -167,7 +168,7 @@ _Trail = Annotated[tuple[Trace, ...], Meta(max_length=MAX_HOPS)]
 
 def _short(trail: _Trail) -> list[object]:
     """Return the traces for the wire, without their optional fields where those are empty."""
-    return [trace if trace.copied or trace.standbys or trace.others else structs.astuple(trace)[:4] for trace in trail]
+    return [fields if any(fields[4:]) else fields[:4] for fields in map(structs.astuple, trail)]
 
 
 class _StepExtras(Struct):
@@ -187,7 +188,7 @@ class Step(Payload, frozen=True):
 
     KIND = "chain.step"
     BODY = "rows"
-    SPARSE = ("guess", "recent", "guide", "drafts", "draft_width")
+    SPARSE = ("guess", "recent", "guide", "drafts", "draft_width", "replay_from")
 
     plan: Plan
     seq: Count
@@ -205,6 +206,8 @@ class Step(Payload, frozen=True):
     drafts: DraftCount = 0  # The exit stage's MTP head is asked for this many draft tokens.
     # The MTP head returns its draft tokens in groups of this size (see `first_drafts`).
     draft_width: Annotated[int, Meta(ge=0, le=MAX_DRAFTS + 1)] = 0
+    # The route's KV caches are replicated beyond this position, so the stages may drop their earlier outputs.
+    replay_from: Position = 0
 
     def __post_init__(self) -> None:
         if self.emit > self.n or (self.guess and not self.n) or len(self.recent) > self.final:

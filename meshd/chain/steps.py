@@ -47,6 +47,10 @@ _MAX_GPU_CHUNK_S: Final = 60.0
 _CHUNK_BYTES: Final = 16 * MB  # This caps the hidden states that one chunk sends between two stages.
 # This caps the hidden states in flight, which may all queue up before the slowest stage or link.
 _WINDOW_BYTES: Final = 8 * _CHUNK_BYTES
+# The stages keep their outputs for at least this many acknowledged tokens, during prefill and during decode. A standby
+# may have to restore an older snapshot than its latest, and these are the longest replays that this causes.
+_PREFILL_REPLAY_TOKENS: Final = 2048
+_DECODE_REPLAY_TOKENS: Final = 256
 
 
 def window_rows_of(row_bytes: int) -> int:
@@ -218,6 +222,7 @@ class StepBuilder:
         self.prompt_len = len(request.prompt)
         self.answers = request.answers or ()  # These ranges locate earlier responses in the prompt.
         self.marks = request.marks
+        self._replay_from = 0
         self._instructions = request.instructions
         # In a chat, the hops may cache the response for the next turn.
         self.chat = request.answers is not None and request.sticky
@@ -397,7 +402,17 @@ class StepBuilder:
             guide=guide,
             drafts=drafts,
             draft_width=draft_width,
+            replay_from=self._replay_from,
         )
+
+    def record_replication(self, reply: Reply) -> None:
+        """Record how far the KV caches are replicated, so that the next steps let the stages drop older outputs.
+
+        The first stage does not count, because its replacement is fed with token ids.
+        """
+        replicated = min((trace.replicated for trace in reply.trail[1:]), default=0)
+        margin = _PREFILL_REPLAY_TOKENS if reply.end < self.prompt_len else _DECODE_REPLAY_TOKENS
+        self._replay_from = max(0, min(replicated, reply.end - margin))
 
     def _history(self, assumed: tuple[int, ...]) -> tuple[int, ...]:
         """Return the tokens to which sampling penalties apply.

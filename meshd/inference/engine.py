@@ -148,6 +148,7 @@ class Run(Packed, frozen=True):
     # sampling penalties also apply.
     prompt_tail: tuple[TokenId, ...] = ()
     marks: Marks = ()
+    replay_from: Position = 0  # A failover of a later stage replays no output before this position.
 
     def __post_init__(self) -> None:
         if self.emit > self.n:

@@ -201,6 +201,11 @@ class CopySender:
         recurrent = engine is not None and engine.info.snapshot_bytes > 0
         return max(0, one.hop.final - min(feed.snapshot_at if recurrent else feed.have for feed in one.feeds.values()))
 
+    def _restorable(self, one: _ReplicatedHop) -> int:
+        """Return how many positions the standbys could restore, which is 0 unless every layer has a standby."""
+        is_covered = sum(len(standby.layers) for standby in one.feeds) == len(one.hop.layers)
+        return one.hop.final - self._behind(one) if is_covered else 0
+
     def _engine_of(self, hop: HopSession) -> Engine | None:
         return self._served.engine_for(hop.stage.generation)
 
@@ -314,6 +319,7 @@ class CopySender:
                 self._place(one)
                 if (engine := self._engine_of(one.hop)) is not None:
                     await self._catch_up(engine, one)
+                one.hop.replicated = self._restorable(one)
                 if one.hop.stage.from_disk and one.feeds and self._behind(one) <= _CAUGHT_UP_LAG_TOKENS:
                     one.hop.standbys = tuple(one.feeds)
         finally:

@@ -376,6 +376,8 @@ class Session:
             for hop, trace in zip(attempt.route, reply.trail, strict=False):
                 if trace.standbys:
                     self._replicas.stand_by(hop.layers, trace.standbys)
+        if attempt is self._current:
+            self._steps.record_replication(reply)
         if not taken:
             return self._pump(now)
         return self._take(taken, attempt, reply, now)

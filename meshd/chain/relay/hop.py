@@ -206,6 +206,7 @@ class HopSession:
         self.others = 0  # This counts the node's other sessions (`Trace.others`).
         self.transcript = Transcript()  # The session's tokens are the key under which its state is cached.
         self.standbys: Route = ()  # These nodes hold the replicated KV cache. Changes are reported to the entry node.
+        self.replicated = 0  # The standbys could restore this many positions of all the stage's layers.
         # This many tokens may be restorable from a replicated KV cache. The value is reset after the first attempt to
         # restore them.
         self.restorable_tokens = 0
@@ -686,6 +687,7 @@ class HopSession:
             spans=plan.spans,
             window=step.guess[1 - step.emit :] if last and step.emit > 1 else (),
             drafts=step.first_drafts,
+            replay_from=step.replay_from,
         )
         if last and (guide := step.guide) is not None:
             run = structs.replace(
@@ -733,7 +735,9 @@ class HopSession:
         news = self.standbys[:MAX_STANDBYS] if self.standbys != self._announced else ()
         standbys, self._announced = tuple((hop.node_id, hop.layers) for hop in news), self.standbys
         hold_ms = (now - item.arrived) * 1000.0
-        trace = Trace(ran.compute_ms, hold_ms, self._filled, self.windows, self._copied, standbys, self.others)
+        trace = Trace(
+            ran.compute_ms, hold_ms, self._filled, self.windows, self._copied, standbys, self.others, self.replicated
+        )
         trail = (*step.trail, trace)
         # The entry node reads the counts of replayed and restored tokens only from replies that carry a sampled token,
         # so they accumulate until such a step.

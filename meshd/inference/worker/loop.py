@@ -643,7 +643,7 @@ class Loop:
         # whole batch, which would waste other requests' work.
         may_abort = alone and 0 < run.n <= run.guessed
         unwanted = (lambda: self._answers.withdrawn(piece.tag)) if may_abort else None
-        return Item(session.state, start, piece.n, piece.emit, turn_prompt_len, rows, *facts, unwanted=unwanted)
+        return Item(session.state, start, piece.n, piece.emit, turn_prompt_len, rows, *facts, unwanted, run.replay_from)
 
     def _emit(self, piece: Slice[int], output: Array, began: float, took_ms: float, batch: int) -> None:
         running = self._runs[piece.tag]

@@ -39,6 +39,7 @@ class Item:
     # For a step of draft tokens, this callback returns True once the step is cancelled. The stage may then abort the
     # computation by raising an exception.
     unwanted: Callable[[], bool] | None = None
+    replay_from: int = 0  # A failover of a later stage replays no output before this position.
 
     @property
     def whole_prompt_len(self) -> int:
