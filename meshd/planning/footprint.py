@@ -97,10 +97,13 @@ class Sizes:
             total += spec.head_bytes - (spec.embed_bytes if spec.tied and start == 0 else 0)
         return total
 
-    def tokens(self, layers: LayerRange, capacity_mb: float) -> int:
-        """Return how many tokens of KV cache fit beside these layers' weights, up to the model's context length."""
+    def tokens(self, layers: LayerRange, capacity_mb: float, *, bounded_log: bool = False) -> int:
+        """Return how many tokens of KV cache fit beside these layers' weights, up to the model's context length.
+
+        The default is the cautious estimate on which all releases base their placement (see `token_cost`).
+        """
         left = math.floor(sane_mb(capacity_mb) * MB) - self.bytes(layers.start, layers.end)
-        return min(tokens_held(self.spec, layers, left), self.spec.context)
+        return min(tokens_held(self.spec, layers, left, bounded_log=bounded_log), self.spec.context)
 
     def reach(self, start: int, budget: int, limit: int) -> int:
         """Return the last shard boundary, up to ``limit``, such that the layers from ``start`` fit in ``budget`` bytes.

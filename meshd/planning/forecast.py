@@ -162,7 +162,7 @@ def plan_models(wanted: Sequence[tuple[Room, Footprint]], *, without: int | None
         replicas = model.replicas(layout.parts)
         state = "loaded" if replicas else "idle" if covered else "too large"
         layers = dict(sorted((nodes.index(part.node), part.layers) for part in layout.movable(model)))
-        context = planner.context_in(covered, model, settings) if covered else 0
+        context = planner.context_in(covered, model, settings, bounded_log=True) if covered else 0
         plans.append(ModelPlan(footprint.spec.name, state, replicas, layers, context))
     return plans
 

@@ -95,7 +95,7 @@ def kv_shares(
     # lowered the budget. The KV cache then shrinks, but keeps at least a quarter of its reserved memory.
     pool_bytes = max(reserve_bytes + free_bytes, reserve_bytes // 4)
     costs = [token_bytes(spec, layers) for spec, layers in parts]
-    needs = [kv_bytes_for(spec, layers, spec.context) for spec, layers in parts]
+    needs = [kv_bytes_for(spec, layers, spec.context, bounded_log=False) for spec, layers in parts]
     shares = [0] * len(parts)
     left = pool_bytes
     cost = sum(costs)
@@ -112,7 +112,9 @@ def legacy_context_limit(spec: ModelSpec, layers: LayerRange, capacity_mb: int, 
     Such a peer uses 20% of its capacity as KV cache, divided evenly among its ``models``.
     """
     kv_bytes = int(capacity_mb * MB * _LEGACY_KV_RESERVE_FRACTION) // models
-    tokens = tokens_held(as_stored(spec), layers, kv_bytes * 3 // 4 if spec.dtype in GGUF else kv_bytes)
+    tokens = tokens_held(
+        as_stored(spec), layers, kv_bytes * 3 // 4 if spec.dtype in GGUF else kv_bytes, bounded_log=False
+    )
     # Older nodes round their KV cache buffers up to a multiple of the step size, so only whole steps are usable.
     if spec.dtype in SAFETENSORS:
         tokens -= tokens % _LEGACY_KV_STEP_TOKENS

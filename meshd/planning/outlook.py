@@ -52,7 +52,7 @@ class Outlook:
         seen, settings = self._seen, self._settings
         self.goal = plan(self.layout, settings)
         self.contexts = {
-            model.digest: context_in(covered, model, settings)
+            model.digest: context_in(covered, model, settings, bounded_log=True)
             for model in seen.models
             if (covered := layout_if_requested(seen, model, settings)) is not None
         }

@@ -75,24 +75,30 @@ def _rivals(layout: Layout, model: PlannedModel) -> list[list[ModelPart]]:
     return [layout.movable(other) for other in _others(layout, model) if not other.dedicated]
 
 
-def context_in(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> int:
-    """Return the model's maximum context length in an idle room, or 0 if layers are missing."""
+def context_in(layout: Layout, model: PlannedModel, settings: ElectionSettings, *, bounded_log: bool = False) -> int:
+    """Return the model's maximum context length in an idle room, or 0 if layers are missing.
+
+    The default is the cautious estimate on which all releases base their placement (see `token_cost`).
+    """
     parts = [part for part in layout.parts if part.digest == model.digest and part.node in model.devices]
-    return context_of(((part.layers, _tokens(layout, model, part, settings)) for part in parts), model.num_layers)
+    held = ((part.layers, _tokens(layout, model, part, settings, bounded_log=bounded_log)) for part in parts)
+    return context_of(held, model.num_layers)
 
 
-def _tokens(layout: Layout, model: PlannedModel, part: ModelPart, settings: ElectionSettings) -> int:
+def _tokens(
+    layout: Layout, model: PlannedModel, part: ModelPart, settings: ElectionSettings, *, bounded_log: bool
+) -> int:
     if model.footprint is None or part.layers.end > model.num_layers:
         return 0
     spec, capacity_mb = model.footprint.spec, model.devices[part.node].capacity_mb
     if part.node in model.exclusive:
-        return Sizes(spec).tokens(part.layers, capacity_mb)
+        return Sizes(spec).tokens(part.layers, capacity_mb, bounded_log=bounded_log)
     specs = {each.digest: each.footprint.spec for each in layout.models if each.footprint}
     beside = [other for other in layout.parts if other.node == part.node and other != part]
     # If this node lacks another model's spec, assume that it needs as much KV cache as this model.
     others = [(specs[p.digest], p.layers) if p.digest in specs else (spec, part.layers) for p in beside]
     kv_bytes, *_ = kv_shares(capacity_mb, settings, layout.free_bytes.get(part.node, 0), [(spec, part.layers), *others])
-    return min(tokens_held(spec, part.layers, kv_bytes), spec.context)
+    return min(tokens_held(spec, part.layers, kv_bytes, bounded_log=bounded_log), spec.context)
 
 
 def _priority(model: PlannedModel) -> tuple[bool, int, int, float, int, str]:

@@ -216,7 +216,7 @@ class _View:
         No second worker is needed to shrink the range, or to extend it over layers that are already loaded.
         """
         has_bytes, new_bytes = (self.sizes.bytes(r.start, r.end) for r in (self.loaded, new))
-        kv_bytes = kv_bytes_for(self.sizes.spec, self.old, self.context)
+        kv_bytes = kv_bytes_for(self.sizes.spec, self.old, self.context, bounded_log=False)
         both = has_bytes + new_bytes + kv_bytes + self.sizes.worker_bytes <= sane_mb(self.mine.capacity_mb) * MB
         return both or self.old.covers(new) or (self.loaded.covers(new) and new.covers(self.old))
 

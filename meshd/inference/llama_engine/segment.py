@@ -134,6 +134,7 @@ class Segments:
     """
 
     def __init__(self, load: SegmentLoader, edges: Sequence[int], settings: SegmentSettings) -> None:
+        self.folder = settings.folder
         self._load = load
         self._settings = settings
         remove_slices(settings.folder)

@@ -460,7 +460,8 @@ class LlamaStage:
             at += len(part)
             # Log the output for replay after a failover. The last stage sends nothing downstream, so it needs no log.
             if layers.end < self.num_layers:
-                item.state.log(item.start, part)
+                item.state.log.release_before(item.replay_from)
+                item.state.log.write(item.start, part)
             yield part[len(part) - item.emit :]
 
     def _embedded(self, rows: Array) -> Array:
@@ -488,6 +489,7 @@ class LlamaStage:
     def close(self) -> None:
         """Free the memory. The stage is unusable afterwards."""
         self._products.close()
+        self.memory.logs.close()
         if self.disk is not None:
             self.disk.cache.close()
         if self.drafter is not None:

@@ -132,8 +132,7 @@ def plan_stage(
 
     row_bytes = 4 * hidden_size
     token_bytes = mode.kv_type.bytes_of(max(1, cached_values(metadata, blocks)))
-    if layers.end != num_layers:
-        token_bytes += row_bytes
+    log_bytes = row_bytes if layers.end < num_layers else 0
 
     own_caches = bool(facts.survey and facts.survey.own_caches)
     skips_layers = mode.own_graphs and not (rules.recurrent and own_caches) and not rules.uncut
@@ -161,7 +160,7 @@ def plan_stage(
         has_further_weights=any(kind in GGUF and kind not in COMMON_TYPES for kind in facts.types.values()),
         sessions=sessions,
         row_bytes=row_bytes,
-        cost=TokenCost(token_bytes),
+        cost=TokenCost(token_bytes + log_bytes, log_bytes=log_bytes),
         state_bytes=states_bytes,
     )
 

@@ -19,7 +19,7 @@ from msgspec import Struct, msgpack
 
 from meshd.errors import BadFrame, BadTensor, Busy, NeedRows
 from meshd.inference.engine import Export, Exported, ExportSnapshot, StorePiece
-from meshd.inference.worker.copying_stage import Bytes, StateFormat, StateRows
+from meshd.inference.worker.copying_stage import MAX_REPLICATED_ROW_BYTES, Bytes, StateFormat, StateRows
 from meshd.links.codec import unpack_untrusted
 from meshd.vocabulary import LayerRange, SessionId
 
@@ -50,7 +50,8 @@ class PieceFormat:
         if not ask.layers.covers(ask.part) or ask.start >= min(have, ask.end):
             raise NeedRows(have)
         sizes = self._form.sizes(ask.part)
-        most = max(1, ask.most_bytes // (self._form.log_bytes + sum(width for width, _ in sizes)))
+        log_bytes = self._form.log_bytes if self._form.log_bytes <= MAX_REPLICATED_ROW_BYTES else 0
+        most = max(1, ask.most_bytes // max(1, log_bytes + sum(width for width, _ in sizes)))
         rows = read(min(have, ask.end, ask.start + most))
         windowless = not all(rows.planes[layer - ask.part.start] for layer in self._form.windows(ask.part))
         return Exported(rows.start + rows.n, self._sealed(ask.session, ask.part, rows), windowless=windowless)

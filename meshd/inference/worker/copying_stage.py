@@ -13,6 +13,9 @@ from meshd.vocabulary import LayerRange
 
 # This maps each float type to the integer dtype of the same size and the mask of its exponent bits.
 _EXPONENTS: Final = {"fp16": ("<u2", 0x7C00), "bf16": ("<u2", 0x7F80), "fp32": ("<u4", 0x7F80_0000)}
+# Hidden states larger than this are not replicated along with the KV cache. They help only if two stages fail in quick
+# succession, and would take most of the bandwidth.
+MAX_REPLICATED_ROW_BYTES: Final = 32 << 10
 
 Bytes = bytes | memoryview
 

@@ -1,9 +1,9 @@
 """Converts between a KV cache budget in bytes and the number of tokens that it holds for a layer range.
 
-A token costs its keys and values in each layer, plus one row of the boundary log except in the last stage. These values
-depend only on the spec, so every node computes the same ones. If layers differ, as in hybrid models, the average is
-used, and the loaded engine reports the exact number (`EngineInfo.kv_tokens`). A sliding-window layer keeps only the
-latest tokens.
+A token costs its keys and values in each layer. Except in the last stage, it also costs one row of the boundary log,
+which a GGUF model limits to `MAX_LOG_BYTES`. These values depend only on the spec, so every node computes the same
+ones. If layers differ, as in hybrid models, the average is used, and the loaded engine reports the exact number
+(`EngineInfo.kv_tokens`). A sliding-window layer keeps only the latest tokens.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ from typing import Any, Final
 
 from meshd.models.dtypes import DTYPES, GGUF, SAFETENSORS, WIRE_BYTES
 from meshd.models.sizes.experts import PlannedSpec, spec_fields
-from meshd.vocabulary import F16, Q8, LayerRange, ModelSpec
+from meshd.vocabulary import F16, MB, Q8, LayerRange, ModelSpec
 
+MAX_LOG_BYTES: Final = 224 * MB
+"""The RAM limit for the hidden states that a GGUF stage keeps for replay (its boundary log), over all its sessions."""
 RESERVED_CELLS: Final = 64
 """The number of llama.cpp KV cache cells reserved for peers' verification requests and for a precomputed decode step."""
 REWIND_TOKENS: Final = 256
@@ -121,17 +123,26 @@ class TokenCost:
     """The KV cache memory that one token takes in a GGUF model.
 
     A token always takes ``lasting_bytes``. It also takes ``window_bytes`` while it is in the sliding window of ``span``
-    tokens.
+    tokens. Of ``lasting_bytes``, ``log_bytes`` are for the boundary log, which stops growing at `MAX_LOG_BYTES`.
     """
 
     lasting_bytes: int
     window_bytes: int = 0
     span: int = 0
+    log_bytes: int = 0
 
-    @classmethod
-    def split(cls, whole_bytes: int, window_bytes: int, span: int) -> TokenCost:
-        """Build the cost of a token that takes ``whole_bytes``, of which ``window_bytes`` are in sliding-window layers."""
-        return cls(max(whole_bytes - window_bytes, _MIN_CELL_BYTES if window_bytes else 1), window_bytes, span)
+    def with_window(self, window_bytes: int, span: int) -> TokenCost:
+        """Return the cost if ``window_bytes`` of a token's bytes are in sliding-window layers."""
+        lasting_bytes = max(self.lasting_bytes - window_bytes, _MIN_CELL_BYTES if window_bytes else 1)
+        return TokenCost(lasting_bytes, window_bytes, span, self.log_bytes)
+
+    def amortised(self, cells: int) -> TokenCost:
+        """Return the average cost in a full pool of ``cells``, over which the boundary log's limit is spread."""
+        return self._with_log(min(self.log_bytes, MAX_LOG_BYTES // max(cells, 1)))
+
+    def _with_log(self, log_bytes: int) -> TokenCost:
+        lasting_bytes = max(self.lasting_bytes - self.log_bytes + log_bytes, min(self.lasting_bytes, _MIN_CELL_BYTES))
+        return replace(self, lasting_bytes=lasting_bytes, log_bytes=log_bytes)
 
     @property
     def kept(self) -> int:
@@ -144,12 +155,16 @@ class TokenCost:
 
     def bytes_for(self, cells: int) -> int:
         """Return the size in bytes of a KV pool with ``cells`` cells, `RESERVED_CELLS` included."""
+        if cells * self.log_bytes > MAX_LOG_BYTES:
+            return self._with_log(0).bytes_for(cells) + MAX_LOG_BYTES
         return cells * self.lasting_bytes + min(cells, self.kept + RESERVED_CELLS) * self.window_bytes
 
     def cells_in(self, kv_bytes: int) -> int:
         """Return the number of cells in the largest KV pool that fits in ``kv_bytes``."""
         beyond_window = (kv_bytes - (self.kept + RESERVED_CELLS) * self.window_bytes) // self.lasting_bytes
         cells = max(kv_bytes // (self.lasting_bytes + self.window_bytes), beyond_window, 0)
+        if cells * self.log_bytes > MAX_LOG_BYTES:
+            return self._with_log(0).cells_in(kv_bytes - MAX_LOG_BYTES)
         return cells if cells < _SMALL_POOL else cells - cells % _POOL_ALIGNMENT
 
 
@@ -160,18 +175,25 @@ def token_bytes(spec: ModelSpec, layers: LayerRange) -> int:
         size = max(1, sum(spec.window.token_bytes[layers.start : layers.end]))
     elif spec.dtype in GGUF:  # The KV size in a stored spec includes 33 % of headroom, which is removed here.
         size = max(1, round(size * _F16_BYTES / DTYPES[spec.dtype].kv_bytes))
-    size = in_kv_type(spec, size)
-    if layers.end < spec.num_layers and spec.dtype in DTYPES:
-        size += spec.hidden_size * WIRE_BYTES.get(DTYPES[spec.dtype].wire, 0)
-    return size
+    return in_kv_type(spec, size) + _log_row_bytes(spec, layers)
 
 
-def token_cost(spec: ModelSpec, layers: LayerRange) -> TokenCost:
-    """Return a token's memory cost in ``layers``, both inside and outside the sliding window."""
+def _log_row_bytes(spec: ModelSpec, layers: LayerRange) -> int:
+    has_log = layers.end < spec.num_layers and spec.dtype in DTYPES
+    return spec.hidden_size * WIRE_BYTES.get(DTYPES[spec.dtype].wire, 0) if has_log else 0
+
+
+def token_cost(spec: ModelSpec, layers: LayerRange, *, bounded_log: bool = True) -> TokenCost:
+    """Return a token's memory cost in ``layers``, both inside and outside the sliding window.
+
+    Earlier releases keep the whole boundary log in RAM. ``bounded_log=False`` gives their cost, which layer placement
+    uses too, because nodes of all releases must compute the same plan.
+    """
+    log_bytes = _log_row_bytes(spec, layers) if bounded_log and spec.dtype in GGUF else 0
+    cost = TokenCost(token_bytes(spec, layers), log_bytes=log_bytes)
     if isinstance(spec, WindowedSpec):
-        window_bytes = in_kv_type(spec, spec.window.bytes_in(layers))
-        return TokenCost.split(token_bytes(spec, layers), window_bytes, spec.window.span)
-    return TokenCost(token_bytes(spec, layers))
+        return cost.with_window(in_kv_type(spec, spec.window.bytes_in(layers)), spec.window.span)
+    return cost
 
 
 def recurrent_sessions(kv_bytes: int, state_bytes: int) -> int:
@@ -195,23 +217,23 @@ def states_bytes(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
     return state and (recurrent_sessions(kv_bytes, state) + RESERVED_SEQUENCES) * state
 
 
-def tokens_held(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
+def tokens_held(spec: ModelSpec, layers: LayerRange, kv_bytes: int, *, bounded_log: bool = True) -> int:
     """Return the longest session, in tokens, that fits in ``kv_bytes``. It may exceed the model's context length."""
     if spec.dtype in GGUF:
         left_bytes = kv_bytes_after_states(kv_bytes, states_bytes(spec, layers, kv_bytes))
-        return max(0, token_cost(spec, layers).cells_in(left_bytes) - RESERVED_CELLS)
+        return max(0, token_cost(spec, layers, bounded_log=bounded_log).cells_in(left_bytes) - RESERVED_CELLS)
     tokens = max(0, kv_bytes) // token_bytes(spec, layers)
     return tokens - tokens % _BUFFER_ALIGNMENT if spec.dtype in SAFETENSORS else tokens
 
 
-def kv_bytes_for(spec: ModelSpec, layers: LayerRange, tokens: int) -> int:
+def kv_bytes_for(spec: ModelSpec, layers: LayerRange, tokens: int, *, bounded_log: bool = True) -> int:
     """Return the smallest KV budget that holds ``tokens`` in ``layers``, including any recurrent states."""
     if spec.dtype in GGUF:
         tokens += RESERVED_CELLS
         tokens += 0 if tokens < _SMALL_POOL else -tokens % _POOL_ALIGNMENT
     elif spec.dtype in SAFETENSORS:
         tokens += -tokens % _BUFFER_ALIGNMENT
-    kv_bytes = cells_bytes = token_cost(spec, layers).bytes_for(tokens)
+    kv_bytes = cells_bytes = token_cost(spec, layers, bounded_log=bounded_log).bytes_for(tokens)
     # This iterates because a larger budget allocates more recurrent states.
     while (more := cells_bytes + states_bytes(spec, layers, kv_bytes)) > kv_bytes:
         kv_bytes = more

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from meshd.cli.measuring.plan import spec_of
 from meshd.models.hash_model import HashModel
 from meshd.models.sizes.kv_budget import (
+    MAX_LOG_BYTES,
     RecurrentSpec,
     SlidingWindow,
     WindowedSpec,
@@ -66,3 +67,13 @@ def test_the_budget_for_some_tokens_is_the_smallest_that_holds_them(spec, layers
 @given(st.sampled_from(list(SPECS.values())), RANGES, st.integers(512, 100_000))
 def test_little_of_a_budget_is_lost_to_rounding(spec, layers, tokens):
     assert 0.85 * tokens <= tokens_held(spec, layers, tokens * token_bytes(spec, layers)) <= tokens
+
+
+@given(st.sampled_from([SPECS["Q8_0"], GEMMA]), st.integers(1, 200_000))
+def test_the_log_of_wide_hidden_states_stops_at_its_limit(spec, tokens):
+    wide = replace(spec, hidden_size=4 * 4096)
+    front = LayerRange(0, 7)
+    budget = kv_bytes_for(wide, front, tokens)
+    assert tokens_held(wide, front, budget - 1) < tokens <= tokens_held(wide, front, budget)
+    assert budget <= kv_bytes_for(replace(spec, hidden_size=0), front, tokens) + MAX_LOG_BYTES
+    assert kv_bytes_for(wide, front, tokens, bounded_log=False) > tokens * 4 * wide.hidden_size

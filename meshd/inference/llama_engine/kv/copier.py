@@ -15,7 +15,7 @@ from meshd.inference.llama_engine.kv.memory import KvMemory
 from meshd.inference.llama_engine.kv.states import LlamaState, RecurrentState
 from meshd.inference.llama_engine.kv.value_types import KvType
 from meshd.inference.llama_engine.library import VERSION
-from meshd.inference.worker.copying_stage import Bytes, StateRows
+from meshd.inference.worker.copying_stage import MAX_REPLICATED_ROW_BYTES, Bytes, StateRows
 from meshd.vocabulary import LayerRange
 
 
@@ -60,9 +60,9 @@ class LlamaCopier:
         for segment in self._segments.of(part):
             by_block = segment.kv.read(state.sequence, start, end)
             planes += [memoryview(by_block[b].ravel() if b in by_block else b"") for b in segment.blocks.of(part)]
-        logged = part.end == state.layers.end < self._plan.num_layers and start >= state.log_from
-        log = state.boundary(start, end).tobytes() if logged else b""
-        return StateRows(start, end - start, planes, memoryview(log))
+        is_logged = part.end == state.layers.end and self._plan.row_bytes <= MAX_REPLICATED_ROW_BYTES
+        log = state.log.read(start, end) if is_logged else None
+        return StateRows(start, end - start, planes, memoryview(b"" if log is None else log.tobytes()))
 
     def snapshots(self, state: RecurrentState, position: int) -> list[Bytes]:
         sequence = state.own_sequence()
@@ -82,9 +82,9 @@ class LlamaCopier:
                 for segment in self._segments.of(state.layers):
                     segment.kv.write(sequence, state.layers, rows, end)
                 if rows.log:
-                    state.log(rows.start, np.frombuffer(rows.log, np.float32).reshape(rows.n, -1))
+                    state.log.write(rows.start, np.frombuffer(rows.log, np.float32).reshape(rows.n, -1))
                 else:
-                    state.log_from = rows.start + rows.n
+                    state.log.truncate(rows.start)
             state.restored(end)
         except BaseException:
             state.roll_back(start)

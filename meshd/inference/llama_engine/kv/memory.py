@@ -11,13 +11,14 @@ from contextlib import suppress
 from typing import Protocol
 
 from meshd.errors import Busy
+from meshd.inference.llama_engine.kv.boundary_log import LogStore
 from meshd.inference.llama_engine.kv.checkpoints import Sequences
 from meshd.inference.llama_engine.kv.pool import DROPPED_SEQUENCE, KV_CELL_GRANULARITY, PASS_ROWS
 from meshd.inference.llama_engine.kv.window_budget import WindowBudget
 from meshd.inference.llama_engine.kv.window_cache import WindowCache
 from meshd.inference.llama_engine.segment import Segments
 from meshd.inference.llama_engine.stage_plan import StagePlan
-from meshd.models.sizes.kv_budget import RESERVED_CELLS, SlidingWindow, TokenCost
+from meshd.models.sizes.kv_budget import MAX_LOG_BYTES, RESERVED_CELLS, SlidingWindow, TokenCost
 from meshd.vocabulary import LayerRange
 
 
@@ -37,10 +38,12 @@ class KvMemory:
     def __init__(self, plan: StagePlan, segments: Segments, cost: TokenCost, kv_bytes: int) -> None:
         self.plan = plan
         self.segments = segments
-        self.cost = cost
+        self.logs = LogStore(plan.row_bytes, MAX_LOG_BYTES, segments.folder)
         self.kv_bytes = kv_bytes
         self.sequences = Sequences(range(DROPPED_SEQUENCE + 1, plan.sequences - 1), segments.forget)
         self._most_cells = plan.cells_in(kv_bytes, cost)
+        self._full_cost = cost
+        self.cost = cost.amortised(self._most_cells)
         # These sessions stop before the model's last layer, so they log their output hidden states for failover. Those
         # logs are charged separately (see `extra_log_bytes`).
         self._sessions_with_logs = weakref.WeakSet[_Logging]()
@@ -68,18 +71,17 @@ class KvMemory:
         if not self.segments.first.kv.pool.shares_cells:
             return 0
         cost = self.cost
-        log_bytes = tokens * self.plan.row_bytes if self.plan.layers.end < self.plan.num_layers else 0
-        common_bytes = cost.of(tokens) - log_bytes - min(more, tokens, cost.kept) * cost.window_bytes
+        common_bytes = cost.of(tokens) - tokens * cost.log_bytes - min(more, tokens, cost.kept) * cost.window_bytes
         return max(0, common_bytes) * self.kv_bytes // cost.of(self._most_cells - RESERVED_CELLS)
 
-    def extra_log_bytes(self, layers: LayerRange) -> int:
-        """Return the extra bytes per token that a session on ``layers`` needs for logging its output hidden states.
+    def extra_log_bytes(self, layers: LayerRange, tokens: int) -> int:
+        """Return the extra RAM that a session of ``tokens`` on ``layers`` needs for logging its output hidden states.
 
         The cost of a KV cell normally includes them. The result is non-zero only if the stage holds the model's last
         layer but the session stops before it.
         """
         plan = self.plan
-        return plan.row_bytes if layers.end < plan.layers.end == plan.num_layers else 0
+        return min(tokens * plan.row_bytes, MAX_LOG_BYTES) if layers.end < plan.layers.end == plan.num_layers else 0
 
     def count_log(self, session: _Logging) -> None:
         """Count a session's logged output hidden states against the KV budget, for as long as the session exists."""
@@ -90,7 +92,7 @@ class KvMemory:
         """The bytes allocated for sessions, whether they use them or not."""
         cells = max(segment.kv.pool.cells for segment in self.segments)
         states_bytes = self.plan.state_bytes + self.segments.first.kv.deferred_bytes
-        return states_bytes + self.cost.lasting_bytes * cells + self._logs_bytes
+        return states_bytes + self._full_cost.amortised(cells).lasting_bytes * cells + self._logs_bytes
 
     @property
     def checkpoint_bytes(self) -> int:
@@ -110,7 +112,8 @@ class KvMemory:
     def resize(self, kv_bytes: int) -> None:
         """Change the KV memory budget to ``kv_bytes``, and shrink the pools that exceed it if possible."""
         self.kv_bytes = kv_bytes
-        self._most_cells = self.plan.cells_in(kv_bytes, self.cost)
+        self._most_cells = self.plan.cells_in(kv_bytes, self._full_cost)
+        self.cost = self._full_cost.amortised(self._most_cells)
         self.segments.limit(self._most_cells)
         # Reset the memory lent to other engines. The worker's KV ledger will call `limit` again for the new budget.
         self._lent_cells = 0
@@ -170,13 +173,14 @@ class KvMemory:
     def shrink(self) -> None:
         """Shrink the KV pools that are mostly unused. Raises Busy."""
         self.sequences.tidy()
+        self.logs.trim()
         for segment in self.segments:
             segment.kv.pool.shrink()
 
     @property
     def _logs_bytes(self) -> int:
         """The total size of the logged output hidden states that are not included in the cost of KV cells."""
-        return sum(session.log_bytes for session in self._sessions_with_logs)
+        return min(sum(session.log_bytes for session in self._sessions_with_logs), MAX_LOG_BYTES)
 
     def _grains_in(self, charge_bytes: int) -> float:
         return self._most_cells * charge_bytes / (KV_CELL_GRANULARITY * max(1, self.kv_bytes))
@@ -199,12 +203,12 @@ class WindowMemory(KvMemory):
     def __init__(
         self, plan: StagePlan, segments: Segments, window: SlidingWindow, cache: WindowCache, kv_bytes: int
     ) -> None:
-        cost = TokenCost.split(plan.cost.lasting_bytes, window.bytes_in(plan.layers), cache.span)
+        cost = plan.cost.with_window(window.bytes_in(plan.layers), cache.span)
         super().__init__(plan, segments, cost, kv_bytes)
         self.window = window
         self.cache = cache
         self._limit_bytes = kv_bytes
-        self._budget = WindowBudget(segments.first.kv.pool, cache, cost, kv_bytes)
+        self._budget = WindowBudget(segments.first.kv.pool, cache, self.cost, kv_bytes)
 
     @property
     def pool_bytes(self) -> int:
@@ -251,4 +255,4 @@ class WindowMemory(KvMemory):
 
     def _divide_budget(self) -> None:
         super()._divide_budget()
-        self._budget.resize(self.kv_bytes - self._logs_bytes)
+        self._budget.resize(self.kv_bytes - self._logs_bytes, self.cost)

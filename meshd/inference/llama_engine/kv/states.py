@@ -15,10 +15,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Self
 
-import numpy as np
-
 from meshd.errors import Busy, NeedRows
 from meshd.inference.llama_engine.ggml import Array
+from meshd.inference.llama_engine.kv.boundary_log import BoundaryLog
 from meshd.inference.llama_engine.kv.checkpoints import (
     DECODE_CHECKPOINT_SPACING,
     DraftInputs,
@@ -47,16 +46,13 @@ class LlamaState:
         # If true, llama.cpp's recurrent state includes rejected draft tokens beyond the session's length, ``have``.
         # This happens only in a `RecomputingState`.
         self.overshot = False
-        # The log of output hidden states starts at this position. A session restored from a replicated KV cache may
-        # lack the earlier ones.
-        self.log_from = 0
+        self.log = BoundaryLog(memory.logs)
         # Only recurrent models use the next two attributes, but the sequence id allocator reads them on every session.
         self.checkpoints: list[StateCheckpoint] = []
         self.first_draft_position: int | None = None
         self._memory = memory
         self._wanted = 0
-        self._log: Array | None = None
-        if memory.extra_log_bytes(layers):
+        if memory.extra_log_bytes(layers, 1):
             memory.count_log(self)
 
     def own_sequence(self) -> int:
@@ -74,13 +70,13 @@ class LlamaState:
 
     def bytes_for(self, tokens: int) -> int:
         tokens = max(tokens, self._wanted)
-        return self._memory.charge_for(tokens) + self._memory.extra_log_bytes(self.layers) * tokens
+        return self._memory.charge_for(tokens) + self._memory.extra_log_bytes(self.layers, tokens)
 
     @property
     def nbytes(self) -> int:
         if self.sequence is None:
             return 0
-        return self._memory.charge_for(self.have) + self._memory.extra_log_bytes(self.layers) * self.have
+        return self._memory.charge_for(self.have) + self._memory.extra_log_bytes(self.layers, self.have)
 
     def bytes_beside(self, tokens: int, more: int) -> int:
         return max(self._memory.charge_for(0), self.nbytes - self._memory.shared_bytes(tokens, more))
@@ -99,9 +95,7 @@ class LlamaState:
 
     def copy_from(self, source: Self, tokens: int) -> None:
         self._begin_with(source, tokens)
-        self.log_from = source.log_from
-        if source._log is not None:
-            self._log = source._log[: self.have].copy()
+        self.log.share(source.log, self.have)
 
     # --- Hooks that subclasses override ---
 
@@ -142,26 +136,20 @@ class LlamaState:
 
     @property
     def log_bytes(self) -> int:
-        return 0 if self._log is None else int(self._log.nbytes)
+        """The RAM that the log takes outside the KV pool's budget, once the session has reached its reserved length."""
+        return self._memory.extra_log_bytes(self.layers, max(self.have, self._wanted)) if self.have else 0
 
     def boundary(self, start: int, end: int) -> Array:
         """Return the hidden states ``[start, end)`` that were sent downstream. Raises NeedRows if any are missing."""
-        if start < min(self.log_from, self.have):
+        if start >= self.have:
+            raise NeedRows(self.have)
+        rows = self.log.read(start, min(end, self.have))
+        if rows is None:
+            self.log.pin()
             raise NeedRows(start)
-        if self._log is None or not 0 <= start <= end <= self.have:
-            raise NeedRows(0 if self._log is None else self.have)
-        return self._log[start:end]
-
-    def log(self, start: int, rows: Array) -> None:
-        """Store the output hidden states ``rows`` from position ``start``, so that they can be replayed after a failover."""
-        end = start + len(rows)
-        if self._log is None or len(self._log) < end:
-            grown = np.empty((self._wanted if end <= self._wanted else end + end // 4, rows.shape[1]), rows.dtype)
-            if self._log is not None:
-                grown[: len(self._log)] = self._log
-            self._log = grown
-        self._log[start:end] = rows
-        self.log_from = min(self.log_from, start)
+        if end > self.have:
+            raise NeedRows(self.have)
+        return rows
 
 
 class SlidingWindowState(LlamaState):

@@ -34,9 +34,10 @@ class WindowBudget:
         """The resident size of the window cache in bytes."""
         return self._cache.resident * self._cost.window_bytes
 
-    def resize(self, kv_bytes: int) -> None:
+    def resize(self, kv_bytes: int, cost: TokenCost) -> None:
         """Change the combined budget, and divide it again between the KV pool and the window cache."""
         self._kv_bytes = kv_bytes
+        self._cost = cost
         with suppress(Busy):  # If the pool cannot shrink now, it does so later, when the stage is idle.
             self._divide(0, 0)
 

@@ -32,6 +32,8 @@ from meshd.models.sizes.kv_budget import REWIND_TOKENS
 from meshd.vocabulary import LayerRange, SessionId
 
 RESTORE_BYTES: Final = 2 << 20  # KV is restored in chunks of this size, which fit in the CPU cache.
+# A standby keeps this much of the end of a session's boundary log, which is enough if the next stage fails too.
+_LOG_TAIL_BYTES: Final = 64 << 20
 
 
 @dataclass(slots=True)
@@ -352,6 +354,7 @@ class CopyStore:
             if log is None or log.end < rows.start:
                 log = copy.logs[ask.layers.end] = _Column(self._form.log_bytes, rows.start, rows.start)
             log.extend(rows.start, end, rows.log)
+            log.drop_before(log.end - _LOG_TAIL_BYTES // log.width)
         self._book(ask.session)
         return end
 

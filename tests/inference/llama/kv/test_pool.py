@@ -8,11 +8,12 @@ import pytest
 
 pytest.importorskip("llama_cpp")
 
-from meshd.errors import Busy
-from meshd.inference.llama_engine.kv import plain, pool
+from meshd.errors import Busy, NeedRows
+from meshd.inference.llama_engine.kv import memory, plain, pool
 from meshd.inference.worker.stage import Item
 from meshd.inference.worker.state import most_tokens
 from meshd.models.formats.manifest import read_manifest
+from meshd.models.sizes import kv_budget
 from meshd.models.sizes.kv_budget import kv_bytes_for
 from meshd.vocabulary import MB, LayerRange
 from tests.inference.llama.chain import PROMPT, Chain
@@ -125,3 +126,30 @@ def test_on_a_full_disk_the_pool_grows_in_memory_and_loses_no_session(tmp_path, 
     assert "No space left" in caplog.text
     np.testing.assert_array_equal(chain.step((second, IDS[:2]))[0], truth)
     chain.close()
+
+
+@pytest.mark.slow
+def test_a_full_log_leaves_the_budget_to_the_context_and_its_dropped_rows_can_be_recomputed(tmp_path, monkeypatch):
+    folder = model(tmp_path)
+    spec = read_manifest(folder).spec
+    limit = 128 * 4 * spec.hidden_size
+    for module in (kv_budget, memory):
+        monkeypatch.setattr(module, "MAX_LOG_BYTES", limit)
+    front = LayerRange(0, 1)
+    budget = kv_bytes_for(spec, front, 640)
+    assert budget < kv_bytes_for(spec, front, 640, bounded_log=False)
+    (stage,) = Chain(folder, 1, kv_bytes=budget).stages
+    state = stage.state(front)
+    assert most_tokens(state, budget) == 640
+
+    def prefill():
+        items = (Item(state, at, 64, 64, 640, np.array(IDS[at : at + 64]), replay_from=at) for at in range(0, 640, 64))
+        return np.concatenate([stage.step(front, [item], logits=False)[0].copy() for item in items])
+
+    sent = prefill()
+    with pytest.raises(NeedRows):
+        stage.boundary(state, 0, 64)
+    prefill()
+    assert np.array_equal(stage.boundary(state, 0, 640), sent)
+    assert stage.memory.logs.ram_bytes <= limit
+    stage.close()
