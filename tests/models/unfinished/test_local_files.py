@@ -119,7 +119,8 @@ def test_real_zeros_are_taken_and_each_tensor_is_read_once(tmp_path, store):
 
 @pytest.fixture
 def stored_unfinished(file, store):
-    with mock.patch.object(HoleSearch, "see"):  # as earlier versions took it
+    earlier_version = mock.patch("meshd.models.download.repeated_import.__version__", "0")
+    with earlier_version, mock.patch.object(HoleSearch, "see"):  # as earlier versions took it
         return pull(str(blank(file, *HOLES["end"])), store, quantised=True)
 
 
