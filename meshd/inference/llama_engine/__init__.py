@@ -9,7 +9,8 @@ The engine relies on these llama.cpp internals, and checks them at start-up:
 
 * The tensor struct. On a mismatch the engine warns and llama.cpp computes the graph itself, which is slower. Each load
   then writes a temporary file, and meshd's kernels and spares are unavailable.
-* The buffer struct. On a mismatch the engine warns, and the KV cache keeps llama.cpp's layout.
+* The buffer struct. On a mismatch the engine warns, and the KV cache keeps llama.cpp's layout. If either struct
+  differs, only caches in the common format (`kv/state_format.py`) are replicated.
 * The format of a saved state. On a mismatch the engine warns and disables KV replication.
 * The batch size at which llama.cpp switches kernels. Batches shrink as needed, with a warning if they shrink to one
   row.

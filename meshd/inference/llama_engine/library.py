@@ -428,7 +428,7 @@ class Context:
         """Serialise one sequence's state, or with ``partly`` only its recurrent state and sliding windows."""
         flags = lib.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY if partly else 0
         data = np.empty(lib.llama_state_seq_get_size_ext(self._handle, sequence, flags), np.uint8)
-        with watching_gpu() if self._on_gpu else contextlib.nullcontext():
+        with self.watching():
             size = lib.llama_state_seq_get_data_ext(self._handle, data.ctypes.data_as(_U8), len(data), sequence, flags)
         return data[: size - len(self._suffix)]
 
@@ -456,10 +456,9 @@ class Context:
 
         return StateMap(size, save, self._evaluator.cache_buffers)
 
-    def read_spans(self, sequence: int, size: int, spans: Sequence[slice]) -> Array:
-        """Serialise a sequence of ``size`` bytes, copying only the tensor data within the byte ranges ``spans``."""
-        with watching_gpu() if self._on_gpu else contextlib.nullcontext():
-            return self.map_sequence(sequence, size).fill(spans)
+    def watching(self) -> contextlib.AbstractContextManager[object]:
+        """Return a context manager that raises GpuFailed if this context's GPU reports an error meanwhile."""
+        return watching_gpu() if self._on_gpu else contextlib.nullcontext()
 
     def write_sequence(self, sequence: int, data: bytes | memoryview, *, partly: bool = False) -> bool:
         """Restore a sequence from the output of `read_sequence`. Returns False if the KV pool is full."""

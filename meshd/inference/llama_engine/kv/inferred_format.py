@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 import numpy as np
@@ -28,6 +28,15 @@ _ID_BYTES: Final = 4
 # A token id is stored as two 16-bit digits in this base. They are small enough to pass as finite float16 values.
 _ID_BASE: Final = 1 << 14
 _FLOAT_NAMES: Final = {F16: "fp16", F32: "fp32"}
+
+
+@dataclass(frozen=True, slots=True)
+class WantedRows:
+    """The bytes ``part`` that an export reads of the tensor ``key``, whose data is at ``whole`` in the saved state."""
+
+    key: int
+    whole: slice
+    part: slice
 
 
 def _plane_bytes(tensor: Tensor) -> int:
@@ -223,45 +232,28 @@ class WholeFormat(InferredFormat):
         self._partial = _with_windows(partial, keys, window)
         self._vocabulary = vocabulary
 
-    def plane_spans(self, tokens: int, start: int, end: int) -> list[slice]:
-        """Return the byte ranges of tensor data that `planes` reads."""
+    def check_state(self, data: Array, tokens: int) -> None:
+        """Raise EngineFailed unless ``data`` has the size and the cell order of a state of ``tokens`` tokens."""
+        _check_state(locate(self._fields, tokens), data, tokens)
+
+    def plane_rows(self, tokens: int, start: int, end: int) -> list[WantedRows]:
+        """Return the tensor data that `planes` reads."""
         tensors = self._tensors(tokens, self._in_plane)
-        return [_span_of(tensor, span, _carried_rows(tensor, start, end)) for tensor, span in tensors]
+        return [_wanted(tensor, span, _carried_rows(tensor, start, end)) for tensor, span in tensors]
 
-    def planes(self, data: Array, tokens: int, start: int, end: int) -> dict[int, Array]:
-        planes = super().planes(data, tokens, start, end)
-        for cells, span in self._cells(tokens):
-            if cells.window:
+    def put_ids(self, data: Array, ids: Sequence[int]) -> None:
+        """Write the ids of all its tokens into the cells of the state ``data``, if they store ids. Raises BadTensor."""
+        for cells, span in self._cells(len(ids)):
+            if not cells.ids:
                 continue
-            records = _records(cells, data[span])[start:end]
-            _check_order(records, start)
-            if cells.ids:
-                digits = np.stack(np.divmod(records[:, cells.ids[0]], _ID_BASE), axis=1).astype("<u2")
-                for plane in planes.values():
-                    plane[:, :_ID_BYTES] = digits.view(np.uint8)
-        return planes
+            if max(ids) >= self._vocabulary:
+                raise BadTensor("a replicated KV cache with token ids outside the vocabulary")
+            _records(cells, data[span])[:, cells.ids] = np.array(ids)[-cells.rows(len(ids)) :, None]
 
-    def put_planes(self, data: Array, tokens: int, start: int, end: int, planes: Mapping[int, Bytes]) -> None:
-        super().put_planes(data, tokens, start, end, planes)
-        for cells, span in self._cells(tokens):
-            if cells.ids:
-                indices = np.arange(start, end) - (tokens - cells.rows(tokens))
-                ids = self._ids_untrusted(planes.values(), end - start)
-                _records(cells, data[span])[np.ix_(indices[indices >= 0], cells.ids)] = ids[indices >= 0, None]
-
-    def _ids_untrusted(self, planes: Iterable[Bytes], n: int) -> Array:
-        """Return the token ids in planes of ``n`` positions. Layers whose sender did not know the ids have zeros."""
-        digits = np.array([np.frombuffer(plane, "<u2").reshape(n, -1)[:, :2] for plane in planes], np.int64)
-        ids = (digits[..., 0] * _ID_BASE + digits[..., 1]).max(axis=0)
-        if ids.max() >= self._vocabulary:
-            raise BadTensor("a replicated KV cache with token ids outside the vocabulary")
-        return ids
-
-    def snapshot_spans(self, tokens: int, position: int, checkpoint: Array | None) -> list[slice]:
-        """Return the byte ranges of tensor data that `snapshots` reads from the whole state."""
+    def snapshot_rows(self, tokens: int, position: int) -> list[WantedRows]:
+        """Return the tensor data that `snapshots` reads from the whole state if it is given a checkpoint."""
         tensors = self._tensors(tokens, self._in_snapshot)
-        spans = [_span_of(tensor, span, _latest_row(tensor, position)) for tensor, span in tensors if tensor.ratio > 1]
-        return spans + [span for tensor, span in tensors if tensor.ratio <= 1 and checkpoint is None]
+        return [_wanted(tensor, span, _latest_row(tensor, position)) for tensor, span in tensors if tensor.ratio > 1]
 
     def snapshots(self, data: Array, tokens: int, position: int, checkpoint: Array | None) -> dict[int, Bytes]:
         """Return each block's snapshot at ``position``. ``data`` is the whole state, which has ``tokens`` tokens.
@@ -275,20 +267,37 @@ class WholeFormat(InferredFormat):
         ]
         source = data if checkpoint is None else checkpoint
         located = locate(self._fields if checkpoint is None else self._partial, position)
-        require(located[-1][1].stop == len(source))
+        _check_state(located, source, position)
         for field, span in located:
-            if isinstance(field, Cells) and field.window:
-                _check_order(_records(field, source[span]), position - field.rows(position))
-            elif isinstance(field, Tensor) and field.key not in self._in_plane:
+            if isinstance(field, Tensor) and field.key not in self._in_plane:
                 found.append((field, field.view(source[span])))
         return self._snapshots_of(found)
 
 
-def _span_of(tensor: Tensor, span: slice, rows: slice) -> slice:
-    """Return a byte range that covers some ``rows`` of a tensor whose data is at ``span``."""
-    if tensor.transposed_bytes:
-        return span
-    return slice(span.start + rows.start * tensor.row_bytes, span.start + rows.stop * tensor.row_bytes)
+def ids_to_planes(ids: Sequence[int], planes: Iterable[Array]) -> None:
+    """Write each position's token id into the planes of a `WholeFormat`."""
+    digits = np.stack(np.divmod(ids, _ID_BASE), axis=1).astype("<u2")
+    for plane in planes:
+        plane[:, :_ID_BYTES] = digits.view(np.uint8)
+
+
+def ids_in_planes(planes: Iterable[Bytes], n: int) -> list[int]:
+    """Return the token ids in planes of ``n`` positions. Layers whose sender did not know the ids have zeros."""
+    digits = np.array([np.frombuffer(plane, "<u2").reshape(n, -1)[:, :2] for plane in planes], np.int64)
+    return list((digits[..., 0] * _ID_BASE + digits[..., 1]).max(axis=0).tolist())
+
+
+def _check_state(located: Sequence[tuple[Field, slice]], data: Array, tokens: int) -> None:
+    require(located[-1][1].stop == len(data))
+    for field, span in located:
+        if isinstance(field, Cells):
+            _check_order(_records(field, data[span]), tokens - field.rows(tokens))
+
+
+def _wanted(tensor: Tensor, span: slice, rows: slice) -> WantedRows:
+    """Locate some ``rows`` of a tensor whose data is at ``span``. A transposed tensor is read whole."""
+    part = slice(span.start + rows.start * tensor.row_bytes, span.start + rows.stop * tensor.row_bytes)
+    return WantedRows(tensor.key, span, span if tensor.transposed_bytes else part)
 
 
 def _with_windows(fields: Sequence[Field], keys: set[int], window: int) -> list[Field]:

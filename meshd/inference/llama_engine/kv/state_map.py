@@ -10,7 +10,7 @@ import contextlib
 import ctypes
 import mmap
 import sys
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
 import numpy as np
@@ -29,7 +29,7 @@ class StateMap:
     """
 
     def __init__(self, size: int, save: Callable[[Array], object], buffers: Collection[int]) -> None:
-        self.data = _untouched_memory(size)
+        self.data = untouched_memory(size)
         batches = [np.empty((4, 0), np.uintp)]
         hook = COPY_MANY(lambda _buffer, *arguments: batches.append(np.stack(batch_arrays(*arguments))))
         with contextlib.ExitStack() as stack:
@@ -52,12 +52,23 @@ class StateMap:
         tensors = self.tensors[entries]
         offsets = self._offsets[entries] + (targets - self.starts[entries])
         sizes = ends[overlaps] - targets
-        copy = function("backend_tensor_get_n", None, *[_ADDRESS] * 5, ctypes.c_size_t)
-        copy(*(array.ctypes.data for array in (tensors, self.data, offsets, sizes, targets)), len(entries))
+        copy_tensors(self.data, np.stack([tensors, offsets, sizes, targets], axis=1))
         return self.data
 
+    def leading_ranges(self) -> dict[tuple[int, int], int]:
+        """Map the start and end of each byte range that is a copy of the beginning of a tensor to that tensor."""
+        entries = np.stack([self.starts, self.starts + self.sizes, self.tensors], axis=1)[self._offsets == 0]
+        return {(start, end): tensor for start, end, tensor in entries.tolist()}
 
-def _untouched_memory(size: int) -> Array:
+
+def copy_tensors(data: Array, copies: Sequence[Sequence[int]]) -> None:
+    """Copy tensor data into ``data``. Each copy is a tensor's address, an offset in it, a size and an offset in ``data``."""
+    tensors, offsets, sizes, targets = np.array(copies, np.uintp).reshape(-1, 4).T.copy()
+    copy = function("backend_tensor_get_n", None, *[_ADDRESS] * 5, ctypes.c_size_t)
+    copy(*(array.ctypes.data for array in (tensors, data, offsets, sizes, targets)), len(tensors))
+
+
+def untouched_memory(size: int) -> Array:
     """Return zeros that take memory only where they are written. numpy would use huge pages, 2 MB for each write."""
     memory = mmap.mmap(-1, size, access=mmap.ACCESS_COPY)
     if sys.platform == "linux":

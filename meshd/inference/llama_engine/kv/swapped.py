@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from array import array
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import Final
@@ -9,9 +11,9 @@ from typing import Final
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
 from meshd.inference.llama_engine.graph.cell_lists import CellLists, can_take_list
-from meshd.inference.llama_engine.graph.passes import Pass
+from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
 from meshd.inference.llama_engine.graph.rules import NodeRule
-from meshd.inference.llama_engine.kv.inferred_format import WholeFormat
+from meshd.inference.llama_engine.kv.inferred_format import WholeFormat, ids_in_planes, ids_to_planes
 from meshd.inference.llama_engine.kv.pool import Pool, PoolShape
 from meshd.inference.llama_engine.kv.recurrent import RecurrentKv
 from meshd.inference.llama_engine.kv.state_fields import SAMPLE_IDS, SAMPLE_POSITIONS, Sample, infer_fields
@@ -36,10 +38,24 @@ class SwappedKv(RecurrentKv):
         super().__init__(blocks, weights, settings)
         # A restore assembles its sequence's state here, because llama.cpp can only load it whole.
         self._incoming: dict[int, Array] = {}
+        self._ids: dict[int, array[int]] = {}  # Each sequence's token ids are kept for export. Unknown ones are 0.
+
+    def run(self, what: Pass, part: GraphPart, rows: Array, wanted: list[bool]) -> Array:
+        self._note_ids(what.sequences[0], what.positions[0], what.tokens or [0] * len(rows))
+        return super().run(what, part, rows, wanted)
+
+    def share(self, source: int, sequence: int, tokens: int) -> None:
+        super().share(source, sequence, tokens)
+        self._note_ids(sequence, 0, self._ids.get(source, ()))
 
     def forget(self, sequence: int, start: int = 0) -> None:
         self._incoming.pop(sequence, None)  # A failed restore ends with this call.
+        self._note_ids(sequence, start, ())
         super().forget(sequence, start)
+
+    def _note_ids(self, sequence: int, start: int, ids: Sequence[int]) -> None:
+        """Replace a sequence's token ids from position ``start`` onwards."""
+        self._ids.setdefault(sequence, array("i"))[start:] = array("i", ids)
 
     @property
     def _window(self) -> int:
@@ -69,14 +85,16 @@ class SwappedKv(RecurrentKv):
     def read(self, sequence: int, start: int, end: int) -> dict[int, Array]:
         form = self._prepare_export()
         tokens = self.pool.length_of(sequence)
-        data = self.pool.read_spans(sequence, form.size(tokens), form.plane_spans(tokens, start, end))
-        return form.planes(data, tokens, start, end)
+        data = self.pool.read_rows(sequence, form, form.plane_rows(tokens, start, end))
+        planes = form.planes(data, tokens, start, end)
+        ids_to_planes(self._ids[sequence][start:end], planes.values())
+        return planes
 
     def snapshots(self, sequence: int, position: int, holder: int, /) -> dict[int, Bytes]:
         form = self._prepare_export()
         tokens = self.pool.length_of(sequence)
         checkpoint = self.pool.partial_state(holder)
-        data = self.pool.read_spans(sequence, form.size(tokens), form.snapshot_spans(tokens, position, checkpoint))
+        data = self.pool.read_rows(sequence, form, form.snapshot_rows(tokens, position))
         return form.snapshots(data, tokens, position, checkpoint)
 
     def write(self, sequence: int, layers: LayerRange, rows: StateRows, end: int) -> None:
@@ -87,7 +105,9 @@ class SwappedKv(RecurrentKv):
         blocks = self._blocks.of(layers).items()
         planes = {block: rows.planes[index] for block, index in blocks}
         form.put_planes(data, end, rows.start, rows.start + rows.n, planes)
+        self._note_ids(sequence, rows.start, ids_in_planes(planes.values(), rows.n))
         if rows.start + rows.n == end:
+            form.put_ids(data, self._ids[sequence])
             form.put_snapshots(data, end, {block: rows.snapshots[index] for block, index in blocks})
             self.pool.put(sequence, self._incoming.pop(sequence), end)
 

@@ -13,8 +13,9 @@ from typing import Final
 
 from meshd.errors import Busy, EngineFailed
 from meshd.inference.llama_engine.ggml import Array
+from meshd.inference.llama_engine.kv.inferred_format import WantedRows, WholeFormat
 from meshd.inference.llama_engine.kv.pool import Pool, PoolShape
-from meshd.inference.llama_engine.kv.state_fields import require
+from meshd.inference.llama_engine.kv.state_map import copy_tensors, untouched_memory
 from meshd.inference.llama_engine.library import Context
 
 _ONLY_SEQUENCE: Final = 0  # The llama.cpp context holds one session at a time, always under this sequence id.
@@ -38,6 +39,8 @@ class SwappingPool(Pool):
         self._present: int | None = None
         # This counts the tokens appended since the sliding window was last moved to the start of its ring buffer.
         self._appended = 0
+        # This maps `WantedRows.key` to the address of each tensor that holds the swapped-in sequence from its first row.
+        self._tensors: dict[int, int] = {}
 
     @property
     def live(self) -> int:
@@ -90,19 +93,42 @@ class SwappingPool(Pool):
             self._present = None
 
     def length_of(self, sequence: int) -> int:
-        """Return the number of tokens in the state that `read_spans` returns, which includes those of a running pass."""
+        """Return the number of tokens in the state that `read_rows` returns, which includes those of a running pass."""
         return self._tokens[sequence] if sequence in self._saved else self.context.length_of(_ONLY_SEQUENCE)
 
-    def read_spans(self, sequence: int, size: int, spans: Sequence[slice]) -> Array:
-        """Return a sequence's state of ``size`` bytes without swapping. Tensor data outside ``spans`` may be missing."""
-        if sequence not in self._saved:
-            return self.context.read_spans(_ONLY_SEQUENCE, size, spans)
-        require(len(self._saved[sequence]) == size)
-        return self._saved[sequence]
+    def read_rows(self, sequence: int, form: WholeFormat, wanted: Sequence[WantedRows]) -> Array:
+        """Return a sequence's serialised state without swapping. Any bytes but the ``wanted`` ones may be missing.
 
-    def partial_state(self, checkpoint: int) -> Array | None:
-        """Return the state that the sequence ``checkpoint`` holds, or None if that sequence is a session."""
-        return self._partial.get(checkpoint)
+        llama.cpp visits every cell to save a state, which takes as long as decoding a token. That is therefore done
+        only once after a swap, to locate the tensors. Later rows follow the earlier ones, and are copied directly.
+        """
+        tokens = self.length_of(sequence)
+        if sequence in self._saved:
+            form.check_state(self._saved[sequence], tokens)
+            return self._saved[sequence]
+        wanted = [rows for rows in wanted if rows.part.start < rows.part.stop]
+        with self.context.watching():
+            if all(rows.key in self._tensors for rows in wanted):
+                data = untouched_memory(form.size(tokens))
+                copy_tensors(data, [self._copy_of(rows) for rows in wanted])
+                return data
+            state = self.context.map_sequence(_ONLY_SEQUENCE, form.size(tokens))
+            form.check_state(state.data, tokens)
+            leading = state.leading_ranges()
+            for rows in wanted:
+                if tensor := leading.get((rows.whole.start, rows.whole.stop)):
+                    self._tensors[rows.key] = tensor
+            return state.fill(rows.part for rows in wanted)
+
+    def _copy_of(self, rows: WantedRows) -> tuple[int, int, int, int]:
+        start = rows.part.start
+        return self._tensors[rows.key], start - rows.whole.start, rows.part.stop - start, start
+
+    def partial_state(self, sequence: int) -> Array | None:
+        """Return the partial state of a checkpoint or session, or None if `read_rows` returns its complete state."""
+        if sequence in self._partial or sequence in self._saved:
+            return self._partial.get(sequence)
+        return self.context.read_sequence(_ONLY_SEQUENCE, partly=True)
 
     def put(self, sequence: int, state: Array, tokens: int) -> None:
         """Replace a sequence with the serialised ``state``, which has ``tokens`` tokens. Raises Busy."""
@@ -133,6 +159,7 @@ class SwappingPool(Pool):
             return
         self._save_present()
         self._present = sequence
+        self._tensors = {}
         self._appended = 0
         self.context.forget(_ONLY_SEQUENCE)
         if sequence in self._saved:

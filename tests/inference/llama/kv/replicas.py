@@ -72,14 +72,14 @@ def assert_replicates(folder, *, tolerance=0.0, **settings):
         )
 
         def run(route, start, end):
-            cuts = [start, *range(max(start + 1, PROMPT), end), end]
+            cuts = [start, *(at for at in range(start + 1, end) if at >= PROMPT or at % 64 == 0), end]
             return np.concatenate([route.step(at, IDS[at:to]) for at, to in pairwise(cuts)])
 
         def check(what, route, start, end):
             np.testing.assert_allclose(run(route, start, end), truth[start:end], rtol=0, atol=tolerance, err_msg=what)
 
         first = Route([whole])
-        truth = np.concatenate([run(first, 0, 64), run(first, 64, len(IDS))])
+        truth = run(first, 0, len(IDS))
         assert np.isfinite(truth).all()
         second = Route(shards)
         for checkpoint in (64, 192):
