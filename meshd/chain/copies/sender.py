@@ -381,7 +381,7 @@ class CopySender:
 
     # --- cached conversations -------------------------------------------------------------------------------------------
 
-    def close_as_replaced(self, wanted: Transcript) -> None:
+    def interrupt(self, wanted: Transcript) -> None:
         """Interrupt the replication of cached conversations, because a new session is about to open.
 
         The new session may need the temporary session's memory, or the state that is being exported.

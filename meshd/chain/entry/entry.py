@@ -353,7 +353,7 @@ class Entry:
         request = replace(request, rank=self._limit.take(request.tenant, time.time()))
         answer = _ResponseStream(self._new_id(), request, spec, observed)
         answer.prefilled(0, 0, ())
-        self._prewarmer.close_as_replaced()
+        self._prewarmer.interrupt()
         self._nursery.start_soon(self._run_request, answer)
         return answer
 

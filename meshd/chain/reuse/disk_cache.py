@@ -307,7 +307,7 @@ class DiskCache:
                 f"between requests, and {_MAX_QUEUED_SAVES} were waiting for that. Their next turns queue them again"
             )
 
-    def close_as_replaced(self, engine: Engine) -> None:
+    def interrupt(self, engine: Engine) -> None:
         """Interrupt a save, because a new session may need its memory or the state being saved."""
         if self._saving is engine:
             self._saving = None

@@ -44,11 +44,11 @@ class Prewarmer:
 
     def start(self, nursery: trio.Nursery, next_turn: NextTurn) -> None:
         """Start the prefill of ``next_turn``, and cancel any earlier one."""
-        self.close_as_replaced()
+        self.interrupt()
         self._scope = trio.CancelScope()
         nursery.start_soon(self._warm, next_turn, self._scope)
 
-    def close_as_replaced(self) -> None:
+    def interrupt(self) -> None:
         """Cancel cache warming, because a client's request has arrived."""
         self._scope.cancel()
 

@@ -147,9 +147,9 @@ class ReuseService:
         return await self._lookup.open(engine, opening, wanted, alive)
 
     def _interrupt_background_work(self, engine: Engine, wanted: Transcript) -> None:
-        self._copies.sender.close_as_replaced(wanted)
+        self._copies.sender.interrupt(wanted)
         if self._disk is not None:
-            self._disk.close_as_replaced(engine)
+            self._disk.interrupt(engine)
 
     async def route_to(self, spec: ModelSpec, wanted: Transcript, preferred: Route) -> RoomState:
         directory, ask = self._roster.directory, Locate(spec.digest, wanted)
