@@ -153,7 +153,7 @@ def _usage_hint(command: str, message: str, takes: Collection[str]) -> str:
 
 def _extra_argument_hint(command: str, extra: str, takes: Collection[str]) -> str:
     if command == "meshd leave":
-        return f": it takes this device out of its room. {REMOVING_A_DEVICE}"
+        return f". Nothing has changed: this command removes only the device that runs it. {REMOVING_A_DEVICE}"
     if re.search(r"://|^\S+:\d+$", extra):
         return ": an address is given as --url ADDRESS"
     if all(name.startswith("-") for name in takes):

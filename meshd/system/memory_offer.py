@@ -17,9 +17,9 @@ from meshd.system import device
 
 _ROOT: Final = Path("/")
 _MACOS_RESERVED_BYTES: Final = 2 << 30  # This much is left for other programs, in addition to wired memory.
-_WINDOWS_RESERVED_BYTES: Final = (
-    1 << 30
-)  # The firmware and the desktop's graphics need this much of the hardware-reserved RAM.
+# Of the RAM that Windows reserves for hardware, this much is left to the firmware and the desktop. Models may use the
+# rest through the integrated GPU.
+_WINDOWS_RESERVED_BYTES: Final = 1 << 30
 # Memory that is reserved for an integrated GPU counts as usable only if the driver reports at least this fraction of it
 # as free. A lower value suggests that the driver allocates from ordinary RAM instead, as some ROCm versions do.
 _MIN_VISIBLE_FRACTION: Final = 0.75

@@ -28,9 +28,8 @@ _NLM_F_REQUEST: Final = 1
 _ANY: Final = 0xFFFFFFFF
 _HEADER: Final = struct.Struct("=IHHII")  # Each netlink message starts with this header (struct nlmsghdr).
 _REQUEST: Final = struct.Struct("=BBxxI36sIII")  # A socket lookup request has this layout (struct inet_diag_req_v2).
-_RESPONSE: Final = struct.Struct(
-    "=4x4s56xII"
-)  # This reads both ports, the uid and the inode from struct inet_diag_msg.
+# This reads both ports, the uid and the inode from struct inet_diag_msg.
+_RESPONSE: Final = struct.Struct("=4x4s56xII")
 
 
 def socket_owner(client: Address, server: Address) -> int | None:

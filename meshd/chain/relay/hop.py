@@ -79,9 +79,8 @@ class HeldSteps:
     def __init__(self) -> None:
         self.have = 0
         self.sure = 0
-        self._draft_tokens: tuple[
-            int, ...
-        ] = ()  # These are the last step's draft tokens, which end at position ``have``.
+        # These are the last step's draft tokens, which end at position ``have``.
+        self._draft_tokens: tuple[int, ...] = ()
 
     def reaches(self, step: Step) -> bool:
         """Return whether the KV cache is valid for all tokens before ``step``. Rejected draft tokens are discarded."""

@@ -74,7 +74,7 @@ class PeerRouteStats:
             del self._reports[next(iter(self._reports))]
 
     def view(self, key: str, own: ArmView, now: float) -> ArmView:
-        """Return a route's statistics, using the speed that peers report if this entry has no current measurement."""
+        """Return a route's statistics, using the speed that peers report if this node has no current measurement."""
         if not self._reports or own.status == "proven" or self._spent.get(key, 0) >= MAX_UNMEASURED_REQUESTS:
             return own
         votes = self._votes(route_hash(key), now)
@@ -93,7 +93,7 @@ class PeerRouteStats:
                 del self._spent[next(iter(self._spent))]
 
     def renew(self, key: str) -> None:
-        """Reset the count of requests that relied on peers' reports of a route, after this entry has measured it."""
+        """Reset the count of requests that relied on peers' reports of a route, after this node has measured it."""
         self._spent.pop(key, None)
 
     def _votes(self, route: bytes, now: float) -> list[float]:

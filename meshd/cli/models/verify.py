@@ -136,10 +136,7 @@ def _verify(report: ModelCheck, store: ModelStore, path: Path, state: Path, prog
         for sidecar, wanted in sidecars_of(manifest).items():
             if (path / sidecar.file).exists() and not sidecar.is_in(path, wanted):
                 report.damaged = [sidecar.file]
-                raise LocalError(
-                    f"the repair is not finished, because a node fetches a {sidecar} again only when it starts: "
-                    "run `meshd restart`"
-                )
+                raise LocalError(f"run `meshd restart`, which downloads the {sidecar} again")
     if unfinished:
         raise LocalError(unfinished)
     discarded = any(QSPEC_FILE in entry.names for entry in restored)

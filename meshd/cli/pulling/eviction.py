@@ -30,8 +30,8 @@ def evict_for(state: Path, store: ModelStore, room: OwnRoom, needed_bytes: int) 
         evicted = room.evict(needed_bytes)
     except (KeeperAway, KeeperFailed) as error:
         warn(
-            f"could not free disk space by deleting the backup copies of other devices' layers: {error}; if the "
-            "download does not fit, free some space with `meshd rm MODEL`"
+            f"could not free disk space automatically ({error}). If the download does not fit, "
+            "delete a model with `meshd rm MODEL`"
         )
         return
     if evicted.refusal:

@@ -22,6 +22,7 @@ from meshd.status.reader import read
 from meshd.vocabulary import LayerRange
 
 _STATE_STYLE = {"alive": "green", "suspect": "yellow", "draining": "cyan", "dead": "red", "left": "dim"}
+# These status fields are shown first.
 _LEADING_FIELDS: Final = (
     "name",
     "model",
@@ -29,7 +30,7 @@ _LEADING_FIELDS: Final = (
     "state",
     "reason",
     "warnings",
-)  # These status fields are shown first.
+)
 # This maps each `PeerEntry.role` to its label in the "stage" column.
 _STAGE_LABELS: Final = {"lane": "all", "entry": "first", "tail": "last", "observer": "none"}
 # These columns of `meshd peers` are dropped, in this order, until the table fits the terminal.
@@ -282,9 +283,8 @@ def status_table(document: Mapping[str, Any]) -> RenderableType:
     table = Table(box=None, show_header=False, pad_edge=False)
     table.add_column()
     table.add_column(overflow="fold")
-    for key in sorted(
-        document, key=lambda key: key not in _LEADING_FIELDS
-    ):  # The other fields keep their original order.
+    # The other fields keep their original order.
+    for key in sorted(document, key=lambda key: key not in _LEADING_FIELDS):
         if shown := _fact(key, document[key]):
             table.add_row(key, shown)
     return table

@@ -80,7 +80,7 @@ NodeUrl = Annotated[
         envvar="MESHD_URL",
         callback=_unless_state_flag,
         metavar="URL",
-        help="The node to connect to; repeat it to add fallbacks. [default: the node of the state folder]",
+        help="The node to connect to; repeat it to add fallbacks. [default: this device's node]",
     ),
 ]
 

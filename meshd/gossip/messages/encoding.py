@@ -20,9 +20,8 @@ SEAL_BYTES: Final = 80
 PAYLOAD_BYTES: Final = DATAGRAM_BYTES - SEAL_BYTES
 EXCHANGE_BYTES: Final = 4 << 20  # This limits the size of one push-pull message on a link.
 MAX_COUNT: Final = 1 << 48  # This is the upper bound for epochs and incarnations.
-MAX_PLAUSIBLE_INCARNATION: Final = (
-    MAX_COUNT // 2
-)  # Incarnations increase by one, so a jump to this value or above is treated as forged.
+# Incarnations increase by one, so a jump to this value or above is treated as forged.
+MAX_PLAUSIBLE_INCARNATION: Final = MAX_COUNT // 2
 
 
 Count = Annotated[int, Meta(ge=0, le=MAX_COUNT)]

@@ -194,9 +194,9 @@ def wall_us() -> int:
 
 
 class ListService:
-    """Persists the model list (``table``) and the local state (``own``), and synchronises the list with peers.
+    """Persists the model list (``table``) and this node's own records (``own``), and synchronises the list with peers.
 
-    `publish` applies a change immediately, and `run` handles all others in the background. The signal ``heard`` is
+    `publish` applies a local change immediately, and `run` synchronises in the background. The signal ``heard`` is
     emitted when a peer changes the table, and ``deleted`` when a deletion applies to this node.
     """
 

@@ -4,7 +4,9 @@ Each name is a multi-value register (Shapiro et al., 2011). A change supersedes 
 concurrent changes, one wins and the others are kept as its ``rivals``, so tables converge in any merge order. A removed
 model remains as a tombstone, so a node that was offline cannot resurrect it.
 
-A deletion always loses to a concurrent change, because it cannot be undone. Unlisting by another room also loses.
+A deletion always loses to a concurrent change, because it cannot be undone. So does the removal of a model from
+the list, if a device made it in another room before it joined this one.
+
 Otherwise the later timestamp wins. Timestamps come from a hybrid logical clock (Kulkarni et al., 2014), so a change is
 later than everything that its author had seen, even with clock skew.
 """

@@ -302,9 +302,8 @@ class BatchWindow:
             self._step_s = _ewma(self._step_s, took_s)
         for session in sessions:
             self._answered[session] = now
-        while (
-            len(self._answered) > _MAX_TRACKED_SESSIONS
-        ):  # Finished sessions never return, so drop the oldest entries.
+        # Finished sessions never return, so drop the oldest entries.
+        while len(self._answered) > _MAX_TRACKED_SESSIONS:
             del self._answered[next(iter(self._answered))]
 
     def share(self, now: float, waiting: int) -> int:

@@ -123,9 +123,8 @@ def _file_in_memory() -> Iterator[Path]:
 
 @contextmanager
 def _file_in_folder(parent: Path | None) -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(
-        prefix="meshd-", dir=parent and parent.expanduser()
-    ) as folder:  # The folder has mode 0700.
+    # The folder has mode 0700.
+    with tempfile.TemporaryDirectory(prefix="meshd-", dir=parent and parent.expanduser()) as folder:
         file = Path(folder) / "leaf.pem"
         file.touch(mode=0o600)
         yield file

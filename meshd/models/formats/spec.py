@@ -435,12 +435,13 @@ def added_tokens(folder: Path) -> list[dict[str, Any]]:
     try:
         fields = msgspec.json.decode(read_capped(path, JSON_CAP_BYTES), type=dict[str, msgspec.Raw])
         added = msgspec.json.decode(fields.get("added_tokens", b"[]"))
+    # The slower `read_json` handles other text encodings and gives better errors.
     except (
         ModelRefused,
         OSError,
         ValueError,
         RecursionError,
-    ):  # The slower `read_json` handles other text encodings and gives better errors.
+    ):
         added = read_json(path).get("added_tokens")
     return [entry for entry in added if isinstance(entry, dict)] if isinstance(added, list) else []
 

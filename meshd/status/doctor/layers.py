@@ -126,7 +126,11 @@ def _from_disk(hive: HiveDocument) -> Finding:
     text = f"layers {format_ranges(hive.missing)} run from a disk: responses are slow"
     if not hive.absent:
         return Finding(
-            "missing_layers", "warning", text, "wait until these layers are loaded into memory", shell("meshd", "hive")
+            "missing_layers",
+            "warning",
+            text,
+            "wait until these layers are loaded into memory. To see the progress:",
+            shell("meshd", "hive"),
         )
     remedy = "bring back the device that held these layers, or add a device" if hive.gone else "add a device"
     return Finding("missing_layers", "warning", text, remedy, shell("meshd", "invite"))

@@ -27,7 +27,7 @@ const WORDS = {
     (event, who) =>
       `layers ${event.layers?.[0]}..${event.layers?.[1]} moved to ${who(event.to)} after a ${Math.round(event.stall_ms)} ms pause (${event.copied_tokens ?? 0} tokens of the conversation restored from a backup, ${event.replayed_tokens} recomputed)`,
   ],
-  conflict: ["error", () => "another device uses the same node ID, probably from a cloned disk; 'meshd doctor' shows how to fix it"],
+  conflict: ["error", () => "has the same node ID as another device, probably from a cloned disk; 'meshd doctor' shows how to fix it"],
   quarantine: ["refused", (event) => event.text ?? "refused"],
   admit: ["alive", (event) => `checked ${event.text ?? ""}`],
   ready: [

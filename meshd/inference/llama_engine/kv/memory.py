@@ -102,7 +102,7 @@ class KvMemory:
     def drop_checkpoints(self, *, marks: bool) -> None:
         """Free the sliding-window checkpoints that are not at a cache breakpoint.
 
-        If ``marks`` is true, also free some that are (`WindowCache.drop_marks`).
+        If ``marks`` is true, also free checkpoints at cache breakpoints (`WindowCache.drop_marks`).
         """
 
     def windows(self, _layers: LayerRange, /) -> dict[int, int]:
@@ -218,9 +218,8 @@ class WindowMemory(KvMemory):
     def checkpoint_bytes(self) -> int:
         self.sequences.tidy()
         slots = self.cache.slots_before(self.cost.kept)
-        rounding_bytes = (
-            KV_CELL_GRANULARITY * self.cost.lasting_bytes
-        )  # This allows for the KV pool's size being rounded up.
+        # This allows for the KV pool's size being rounded up.
+        rounding_bytes = KV_CELL_GRANULARITY * self.cost.lasting_bytes
         return slots * self.cost.window_bytes + rounding_bytes if slots else 0
 
     def drop_checkpoints(self, *, marks: bool) -> None:

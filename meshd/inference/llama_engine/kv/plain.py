@@ -173,9 +173,8 @@ class PlainKv(SegmentKv):
     def _read_pool(self, sequence: int, start: int, end: int) -> dict[int, Array]:
         form = self._format
         self.pool.context.share(sequence, self._passing, start, end)
-        self.pool.context.share(
-            DROPPED_SEQUENCE, self._passing, 0, 0
-        )  # Sharing from a sequence without recurrent state clears that state, so that only KV is exported.
+        # Sharing from a sequence without recurrent state clears that state, so that only KV is exported.
+        self.pool.context.share(DROPPED_SEQUENCE, self._passing, 0, 0)
         data = self.pool.context.read_sequence(self._passing)
         self.pool.context.forget(self._passing)
         if (found := form.split(data, start, end - start)) is not None:

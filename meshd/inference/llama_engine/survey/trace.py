@@ -224,9 +224,8 @@ class GraphTrace:
         for address in sorted(used - found.keys(), key=self._order.__getitem__):
             node = nodes[address]
             sources = self._sources[address]
-            if node.op == operator("RESHAPE") or _selects_rows(
-                node
-            ):  # Reshapes are ignored, because a slice's last layer may add one to select its output rows.
+            # Reshapes are ignored, because a slice's last layer may add one to select its output rows.
+            if node.op == operator("RESHAPE") or _selects_rows(node):
                 found[address] = found[sources[0]]
             else:
                 operands = ((found[source], _form(GgmlTensor.from_address(source))) for source in sources)

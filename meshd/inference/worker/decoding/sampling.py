@@ -211,9 +211,8 @@ def _nucleus_winner(row: Array, sampling: Sampling, key: int) -> int | None:
     The probability of the other ids is only bounded. Returns None in the rare case that the result depends on its exact
     value.
     """
-    most_tail = min(
-        (1.0 - sampling.top_p) / 2, _MAX_TAIL_MASS
-    )  # Weights are scaled so that the likeliest id has weight 1.
+    # Weights are scaled so that the likeliest id has weight 1.
+    most_tail = min((1.0 - sampling.top_p) / 2, _MAX_TAIL_MASS)
     gap = math.log(len(row) / most_tail)
     ids = np.flatnonzero(row >= _below(row.max(), gap * sampling.temperature))
     logits = row[ids]
