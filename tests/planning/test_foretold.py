@@ -72,7 +72,7 @@ class Commands:
 
     def plan(self, *, fits):
         with nullcontext() if fits else pytest.raises(LocalError, match="are missing"):
-            plan_command.plan(["m"], draft="off", url=[URL], state=self._state, as_json=True)
+            plan_command.plan(Mock(), ["m"], draft="off", url=[URL], state=self._state, as_json=True)
         return json.loads(self._capsys.readouterr().out)
 
     def offer(self):

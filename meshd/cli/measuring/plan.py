@@ -17,6 +17,8 @@ from rich.table import Table
 from meshd import config, user_text
 from meshd.chain.routing.speedup import Speedup
 from meshd.cli.measuring.plan_devices import ThisDevice, as_served, rooms_for, seen_room
+from meshd.cli.measuring.plan_failure import failure_cost
+from meshd.cli.measuring.plan_header import from_header
 from meshd.cli.measuring.plan_speed import PlannedDrafter, faster_settings, plan_speed
 from meshd.cli.models import sibling
 from meshd.cli.models.ps import loaded_models
@@ -114,10 +116,12 @@ def elect(
 
 
 def plan(
+    command: typer.Context,
     model: Annotated[
         list[str] | None,
         typer.Argument(
-            help="One or more model names, pulled if absent. hash:L,layer_mb=M is a test model with L layers of M MB."
+            help="One or more model names. If one is absent, only its GGUF header is fetched; other formats are pulled. "
+            "hash:L,layer_mb=M is a test model with L layers of M MB."
         ),
     ] = None,
     nodes: Annotated[
@@ -154,6 +158,7 @@ def plan(
 ) -> None:
     """Preview how a model would be sharded across this room's devices, or those in --nodes, and estimate its speed.
 
+    It also says what a node failure would cost.
     Without MODEL, it plans the room's models that are stored on this device."""
     seen = seen_room(url, state) if nodes is None else None
     capacities = _numbers("--nodes", nodes or "", 0.0, MAX_CAPACITY_MB, user_text.parse_mb)
@@ -162,16 +167,12 @@ def plan(
         _check_nodes(len(capacities), relative, without)
     model = model or _default_models(url, state, as_json=as_json)
     _check_models(model, draft)
-    found_here = (_local(name, state, as_json=as_json).within(seen.config.context if seen else None) for name in model)
+    context = seen.config.context if seen else None
+    found_here = (_local(command, name, state, seen, as_json=as_json).within(context) for name in model)
     models = list({local.spec.digest: _typed(local, kv_type, seen) for local in found_here}.values())
     here = ThisDevice(state, models[0])
-    if seen is None:
-        rooms = [Room.of_sizes(capacities, ElectionSettings(kv_reserve=0.0))] * len(models)
-        names = [str(number) for number in range(1, len(capacities) + 1)]
-    else:
-        rooms = rooms_for(models, seen, here)
-        names = [seen.name(device.node_id) for device in rooms[0].devices]
-        _check_nodes(len(names), relative, without)
+    rooms, names = _rooms_and_names(models, seen, here, capacities)
+    _check_nodes(len(names), relative, without)
     settings = rooms[0].settings if kv_reserve is None else replace(rooms[0].settings, kv_reserve=kv_reserve)
     rooms = [replace(room.with_speeds(relative), settings=settings) for room in rooms]
     gone = without - 1 if without is not None else None
@@ -201,11 +202,13 @@ def plan(
     )
     pace = pace_of(found)
     with_q8 = _context_with_q8(models[0], found, room, seen, planned)
+    failure = failure_cost(models[0], found, names, here.settings)
     if as_json:
         gains = {
             "one_more_device": asdict(speedup) if speedup else None,
             "draft": small and small.spec.name,
             "context_with_q8": with_q8,
+            "failure": asdict(failure) if failure else None,
         }
         typer.echo(
             json.dumps({**_document(spec, found, names), "without": without, "speed": pace.json(), **gains}, indent=2)
@@ -215,10 +218,23 @@ def plan(
         if found.covered:
             faster = faster_settings(pace, settings, lambda other: pace_of(planned(replace(room, settings=other))))
             typer.echo("\n".join(pace.lines() + faster))
+        if failure:
+            typer.echo("\n".join(failure.lines()))
         _print_draft(small, found, names)
         _print_gains(found, more, speedup)
     if not found.covered:
         raise LocalError(f"{spec.name}: {_short(found, judge(room, footprint))}")
+
+
+def _rooms_and_names(
+    models: Sequence[LocalModel], seen: SeenRoom | None, here: ThisDevice, capacities: Sequence[float]
+) -> tuple[list[Room], list[str]]:
+    """Return the room to plan each model for, and the names of its devices. Those of `--nodes` are numbered."""
+    if seen is None:
+        rooms = [Room.of_sizes(capacities, ElectionSettings(kv_reserve=0.0))] * len(models)
+        return rooms, [str(number) for number in range(1, len(capacities) + 1)]
+    rooms = rooms_for(models, seen, here)
+    return rooms, [seen.name(device.node_id) for device in rooms[0].devices]
 
 
 def _default_models(url: Sequence[str] | None, state: Path | None, *, as_json: bool) -> list[str]:
@@ -308,10 +324,14 @@ def _gain(now: RoomPlan, then: RoomPlan) -> str:
     return " and ".join(words for applies, words in gains if applies)
 
 
-def _local(name: str, state: Path | None, *, as_json: bool) -> LocalModel:
-    spec, store = ensure(name, state)
-    local = LocalModel(spec) if store is None else LocalModel.stored(ModelStore(store).get(spec.name))
-    if note := cut_note(spec, local.stride):
+def _local(
+    command: typer.Context, name: str, state: Path | None, seen: SeenRoom | None, *, as_json: bool
+) -> LocalModel:
+    local = from_header(command, name, state_dir(state), seen)
+    if local is None:
+        spec, store = ensure(name, state)
+        local = LocalModel(spec) if store is None else LocalModel.stored(ModelStore(store).get(spec.name))
+    if note := cut_note(local.spec, local.stride):
         typer.echo(note, err=as_json)
     return local
 

@@ -1,0 +1,115 @@
+"""The cost of a node failure, as ``meshd plan`` prints it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from meshd.config import Config
+from meshd.models.formats.manifest import read_facts
+from meshd.models.gguf.architectures import Metadata, architecture_of, quirks_of
+from meshd.models.sizes.experts import read_bytes
+from meshd.models.storage.store import LocalModel
+from meshd.planning.footprint import Sizes
+from meshd.planning.forecast import RoomPlan
+from meshd.status.coverage import missing
+from meshd.vocabulary import MB
+
+Replication = Literal["continuous", "snapshots", "off"]
+
+_RECOMPUTED: Final[dict[Replication, str]] = {
+    "continuous": "the KV cache is replicated continuously, so only the last tokens are recomputed",
+    "snapshots": "the KV cache is replicated in snapshots, so up to 256 tokens are recomputed (2048 during a prefill) "
+    "if the network keeps up",
+    "off": "KV replication is off (--no-copies), so the whole conversation is recomputed",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class NodeLoss:
+    """What can take over from the node ``name``.
+
+    ``disk_mb`` is the size of the layers that no other node has in memory. A node that runs them from its disk (a
+    spare) reads ``read_mb`` of them for each token.
+    """
+
+    name: str
+    fallback: Literal["replica", "spare", "none"]
+    disk_mb: int
+    read_mb: int
+
+    def text(self) -> str:
+        if self.fallback == "replica":
+            return "replicas take over"
+        if self.fallback == "none":
+            return "requests fail, because some layers have no replica and can have no spare (a copy on another disk)"
+        return f"needs a spare ({self.disk_mb} MB on other nodes' disks), which reads up to {self.read_mb} MB per token"
+
+
+@dataclass(frozen=True, slots=True)
+class FailureCost:
+    """The consequences of one node's failure. ``may_change_tokens`` is the reason why tokens may differ, or ""."""
+
+    nodes: list[NodeLoss]
+    kv_replication: Replication
+    may_change_tokens: str
+
+    def lines(self) -> list[str]:
+        names_by_outcome: dict[str, list[str]] = {}
+        for node in self.nodes:
+            names_by_outcome.setdefault(node.text(), []).append(node.name)
+        lines = [f"node {', '.join(names)}: {outcome}" for outcome, names in names_by_outcome.items()]
+        if any(node.fallback != "none" for node in self.nodes):
+            lines.append(_RECOMPUTED[self.kv_replication])
+            if self.may_change_tokens:
+                lines.append(f"the tokens may change, because {self.may_change_tokens}")
+            else:
+                lines.append("the tokens stay the same between CPUs with the same arithmetic (docs/recovery.md)")
+        return ["if one node fails:", *(f"  {line}" for line in lines)]
+
+
+def failure_cost(model: LocalModel, plan: RoomPlan, names: Sequence[str], settings: Config) -> FailureCost | None:
+    """Return what a failure costs if all nodes have these settings, or None if the plan generates no text."""
+    if not plan.covered or model.embedder:
+        return None
+    spec = model.spec
+    sizes = Sizes(spec, model.stride)
+    is_torch = model.folder is not None and model.quantisation is None
+    has_spares = settings.spare_disk_mb != 0 and not is_torch
+    nodes = []
+    for seat in plan.seats:
+        if seat.layers is None:
+            continue
+        others = [other for other in plan.seats if other is not seat]
+        lost = missing([other.layers for other in others if other.layers], seat.layers)
+        needs_table = any(sizes.table_bytes(layers.start) for layers in lost)
+        can_have_spare = has_spares and bool(others) and not needs_table
+        nodes.append(
+            NodeLoss(
+                names[seat.index],
+                fallback="replica" if not lost else "spare" if can_have_spare else "none",
+                disk_mb=math.ceil(sum(map(spec.weight_bytes, lost)) / MB),
+                read_mb=math.ceil(sum(read_bytes(spec, layers) for layers in lost) / MB),
+            )
+        )
+    inexact = "a GPU's rounding depends on the batch" if plan.uses_gpus else why_inexact(model)
+    return FailureCost(nodes, replication_of(model) if settings.copies else "off", inexact)
+
+
+def replication_of(model: LocalModel) -> Replication:
+    """Return how a model's KV cache is replicated. A state that is overwritten with each token needs snapshots."""
+    metadata = _gguf_metadata(model)
+    return "snapshots" if metadata and architecture_of(metadata).recurrent else "continuous"
+
+
+def why_inexact(model: LocalModel) -> str:
+    """Return why a failover between identical CPUs may change the model's tokens, or "" if it cannot."""
+    metadata = _gguf_metadata(model)
+    is_inexact = quirks_of(metadata).inexact if metadata else model.spec.dtype in ("fp16", "fp32")
+    return "this model's rounding depends on the batch" if is_inexact else ""
+
+
+def _gguf_metadata(model: LocalModel) -> Metadata | None:
+    return read_facts(model.folder).values if model.folder and model.quantisation else None
