@@ -33,6 +33,8 @@ class Tally:
     accepted: int = 0
     rejected: int = 0
     cached: int = 0
+    restored_states: int = 0
+    rejected_pieces: int = 0
     worst_stall_s: float = 0.0
 
 
@@ -42,11 +44,12 @@ class Schedule:
     ``calm`` keeps node 1 and the nodes 2 and 3 (a full set of layers) out of the faults, so every request must be answered.
     One seed of five has a hybrid, whose sessions go back only to checkpoints and guesses.
     ``warm`` begins with a long prompt. Without it, half of all seeds reuse none.
+    With ``whole_states``, every layer has a fixed-size state, which is replicated and sometimes damaged on the way.
     """
 
-    def __init__(self, seed: int, *, calm: bool, warm: bool) -> None:
+    def __init__(self, seed: int, *, calm: bool, warm: bool, whole_states: bool = False) -> None:
         self.rng = random.Random(seed)
-        self.room = SimRoom(LAYERS, seed, recurrent=seed % 5 == 2)
+        self.room = SimRoom(LAYERS, seed, recurrent=seed % 5 == 2, state_bytes=40 if whole_states else 0)
         self.tally = Tally(seed)
         self.calm = calm
         self.warm = warm
@@ -70,6 +73,8 @@ class Schedule:
             for one in sessions:
                 self._judge(one)
         self._finish()
+        self.tally.restored_states = self.room.copies.counts["restored"]
+        self.tally.rejected_pieces = self.room.copies.counts["rejected"]
         return self.tally
 
     def _follow(self, sessions: list[Running], faults: int) -> None:
@@ -262,13 +267,12 @@ class Schedule:
             assert node.worker is None or not states(node.worker), f"node {int(node.id, 16)} still has state"
 
 
-def run_schedule(seed: int, faults: int, *, calm: bool, warm: bool = False) -> Tally:
+def run_schedule(seed: int, faults: int, *, calm: bool, warm: bool = False, whole_states: bool = False) -> Tally:
     """One seed; a failure carries the seed and the last events."""
-    schedule = Schedule(seed, calm=calm, warm=warm)
+    schedule = Schedule(seed, calm=calm, warm=warm, whole_states=whole_states)
     try:
         return schedule.run(faults)
     except Exception as error:
         lines = schedule.room.trace(400)
-        raise AssertionError(
-            f"seed {seed} {calm=} {warm=}: {error}\n{lines}\nseed {seed} {calm=} {warm=}: {error!r}"
-        ) from error
+        case = f"seed {seed} {calm=} {warm=} {whole_states=}"
+        raise AssertionError(f"{case}: {error}\n{lines}\n{case}: {error!r}") from error

@@ -29,6 +29,7 @@ from meshd.chain.effects import (
     ReadLog,
     Recovered,
     Send,
+    TakeOver,
     Watch,
 )
 from meshd.chain.entry.replicas import DirectoryReplicas
@@ -42,10 +43,12 @@ from meshd.inference.engine import Ran
 from meshd.inference.hash_engine.stage import HashStage
 from meshd.inference.hash_engine.worker import HashWorker
 from meshd.inference.worker.calls.messages import DropSession, Positions, ReadBoundary, Rows, WorkerConfig
+from meshd.links.codec import MAX_POSITION
 from meshd.models.hash_model import HashModel
 from meshd.vocabulary import Advert, LayerRange, NodeId, NodeStatus, Offer, SessionId
 from tests.fakes.planner import FakePlanner
 from tests.fakes.rehearsal import answer, evict, states
+from tests.sim.chain_copies import SimCopies
 
 DIGEST = "hash-model"
 NOTICE_S = 2.0  # how late the directory learns of a death
@@ -109,7 +112,10 @@ class Running:
 
 
 class SimRoom:
-    def __init__(self, num_layers: int, seed: int, *, recurrent: bool = False) -> None:
+    def __init__(self, num_layers: int, seed: int, *, recurrent: bool = False, state_bytes: int = 0) -> None:
+        """With ``state_bytes``, each layer has a state of that size, and sessions are replicated."""
+        self.state_bytes = state_bytes
+        self.copies = SimCopies(seed)
         self.rng = random.Random(seed)
         self.now = 100.0
         self.num_layers = num_layers
@@ -148,7 +154,9 @@ class SimRoom:
         node.wake_at = math.inf
         if node.layers:
             node.hops.held = HeldLayers(DIGEST, node.layers, node.generation, windows=node.arith == "hash")
-            stage = HashStage(self.spec, node.layers, recurrent=self.recurrent)
+            stage = HashStage(self.spec, node.layers, recurrent=self.recurrent, state_bytes=self.state_bytes)
+            if self.state_bytes:
+                node.hops.copied = lambda _session, _layers: MAX_POSITION
             node.worker = HashWorker(stage, WorkerConfig("", node.layers, prefix_bytes=None), lambda: self.now)
 
     def publish(self) -> None:
@@ -422,7 +430,7 @@ class SimRoom:
             match effect:
                 case Send():
                     self._send(node, effect)
-                case Begin() | Compute() | ReadLog():
+                case Begin() | Compute() | ReadLog() | TakeOver():
                     self._work(node, effect)
                 case Abort():
                     self.nodes[node].aborted.add((self.nodes[node].epoch, effect.ticket))
@@ -431,7 +439,7 @@ class SimRoom:
                     if worker := self.nodes[node].worker:
                         answer(worker, DropSession(effect.session, effect.computed))
 
-    def _work(self, node: NodeId, job: Begin | Compute | ReadLog) -> None:
+    def _work(self, node: NodeId, job: Begin | Compute | ReadLog | TakeOver) -> None:
         one = self.nodes[node]
         epoch, forgotten, delay = one.epoch, one.forgotten[job.session], 0.0
         only_guesses = isinstance(job, Compute) and job.run.is_draft_only
@@ -451,6 +459,10 @@ class SimRoom:
         def settle(outcome: Outcome) -> None:
             if is_wanted():
                 self._hop_effects(node, one.hops.settle(job, outcome, self.now))
+                if self.state_bytes and isinstance(outcome, Ran):
+                    self.copies.after_step(one, job.run, self.nodes.values())
+                elif isinstance(job, TakeOver) and isinstance(outcome, CachedPrefix):
+                    self.copies.counts["restored"] += outcome.have > 0
                 self._wake_hops(one)
 
         def guess(ran: Ran) -> None:
@@ -511,10 +523,11 @@ class SimRoom:
         self._wake_hops(self.nodes[to])
 
 
-def _outcome(worker: HashWorker, job: Begin | Compute | ReadLog) -> Outcome:
+def _outcome(worker: HashWorker, job: Begin | Compute | ReadLog | TakeOver) -> Outcome:
     try:
-        if isinstance(job, Begin):
-            return CachedPrefix(Positions.read_untrusted(answer(worker, job.opening)).have)
+        if isinstance(job, Begin | TakeOver):
+            call = job.opening if isinstance(job, Begin) else job.restore
+            return CachedPrefix(Positions.read_untrusted(answer(worker, call)).have)
         if isinstance(job, Compute):
             return Ran.read_untrusted(answer(worker, job.run))
         ask = ReadBoundary(job.session, job.layers, job.start, job.end - job.start)

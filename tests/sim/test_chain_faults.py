@@ -17,9 +17,9 @@ BATCH = 10
 BASE = int(os.environ.get("MESHD_SEED", secrets.randbelow(1 << 30)))
 
 
-def _run(seeds: range) -> list[Tally]:
+def _run(seeds: range, faults: int = FAULTS, *, whole_states: bool = False) -> list[Tally]:
     print(f"MESHD_SEED={BASE}: seeds {seeds.start}..{seeds.stop - 1}")
-    return [run_schedule(seed, FAULTS, calm=seed % 2 == 0, warm=True) for seed in seeds]
+    return [run_schedule(seed, faults, calm=seed % 2 == 0, warm=True, whole_states=whole_states) for seed in seeds]
 
 
 @pytest.mark.parametrize("batch", range(10))
@@ -31,6 +31,14 @@ def test_rotating_seeds(batch: int) -> None:
     assert sum(tally.cached for tally in tallies) > 1000
     assert sum(tally.accepted for tally in tallies) > 100
     assert sum(tally.rejected for tally in tallies) > 100
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch", [0, *(pytest.param(batch, marks=pytest.mark.soak) for batch in range(1, 30))])
+def test_replicated_and_damaged_whole_states_change_no_token(batch: int) -> None:
+    tallies = _run(range(BASE + batch * BATCH, BASE + (batch + 1) * BATCH), faults=40, whole_states=True)
+    assert sum(tally.restored_states for tally in tallies) > 0
+    assert sum(tally.rejected_pieces for tally in tallies) > 0
 
 
 @pytest.mark.soak

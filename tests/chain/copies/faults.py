@@ -6,7 +6,8 @@ import msgpack
 import trio
 from msgspec.structs import replace
 
-FAULTS = ("late", "flipped", "torn", "stale", "shifted", "short")
+DAMAGES = ("flipped", "torn", "shifted", "short", "foreign")
+FAULTS = ("late", "stale", *DAMAGES)
 
 
 class DiskFaults:
@@ -44,6 +45,27 @@ def sealed(fields):
     return hashlib.sha256(body).digest() + body
 
 
+def damaged(piece, damage, rng):
+    """Return a piece of KV cache or of a snapshot with one of `DAMAGES`. The last three have a valid hash."""
+    fields = msgpack.unpackb(piece[32:])
+    rows = fields[3]
+    at = rng.randrange(len(piece))
+    match damage:
+        case "flipped":
+            return piece[:at] + bytes([piece[at] ^ 1]) + piece[at + 1 :]
+        case "torn":
+            return piece[:at]
+        case "shifted":
+            rows[0] += 1
+        case "short":
+            layers = rows[2] if rows[1] else rows[4]
+            longest = layers.index(max(layers, key=len))
+            layers[longest] = layers[longest][1:]
+        case "foreign":
+            fields[rng.randrange(2)] = "f" * 32  # The first two fields name the model and the session.
+    return sealed(fields)
+
+
 def spoil(engine, rng, faults=FAULTS, share=1.0):
     """From now on, that share of the engine's pieces has one of the faults."""
     export, sent = engine.export, [b""]
@@ -52,22 +74,14 @@ def spoil(engine, rng, faults=FAULTS, share=1.0):
         made = await export(ask)
         if not made.piece:  # the snapshot of layers of which none is recurrent
             return made
-        piece, fields, at = made.piece, msgpack.unpackb(made.piece[32:]), rng.randrange(len(made.piece))
+        piece = made.piece
         match rng.choice(faults) if rng.random() < share else "":
             case "late":
                 await trio.sleep(rng.uniform(0.1, 3.0))
-            case "flipped":
-                piece = piece[:at] + bytes([piece[at] ^ 1]) + piece[at + 1 :]
-            case "torn":
-                piece = piece[:at]
             case "stale":
                 piece = sent[0]
-            case "shifted":
-                fields[3][0] += 1
-                piece = sealed(fields)
-            case "short":
-                fields[3][2][0] = fields[3][2][0][1:]
-                piece = sealed(fields)
+            case damage if damage:
+                piece = damaged(piece, damage, rng)
         sent[0] = made.piece
         return replace(made, piece=piece)
 

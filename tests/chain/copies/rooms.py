@@ -30,9 +30,10 @@ def virtual(test):
 
 
 @contextlib.asynccontextmanager
-async def room_of(*ranges, recurrent=False, **settings):
+async def room_of(*ranges, recurrent=False, state_bytes=0, **settings):
     async with open_room() as room:
         room.copying, room.recurrent = CopySettings(**settings), recurrent
+        room.state_bytes = state_bytes
         for number, layers in [*enumerate(ranges, 1), (ENTRY, None), (OTHER_ENTRY, None)]:
             await room.add(number, layers, step_ms=40.0)
         yield room

@@ -17,18 +17,20 @@ from tests.chain.room import LAYERS, open_room, spec
 
 
 @contextlib.asynccontextmanager
-async def room_of(*ranges):
+async def room_of(*ranges, state_bytes=0):
     async with open_room() as room:
         room.copying, room.recurrent = CopySettings(), True
+        room.state_bytes = state_bytes
         for number, layers in [*enumerate(ranges, 1), (ENTRY, None)]:
             await room.add(number, layers, step_ms=40.0)
         yield room
 
 
 @pytest.mark.parametrize("later", [(WHOLE,), (FRONT, BACK)])
+@pytest.mark.parametrize("state_bytes", [0, 1000])
 @virtual
-async def test_a_second_turn_fetches_the_state_of_a_checkpoint(later):
-    async with room_of(FRONT, BACK) as room:
+async def test_a_second_turn_fetches_the_state_of_a_checkpoint(later, state_bytes):
+    async with room_of(FRONT, BACK, state_bytes=state_bytes) as room:
         await room.ask(ENTRY, over(1, 2, max_tokens=30))
         for number, layers in enumerate(later, 3):
             await room.add(number, layers, step_ms=40.0)
@@ -59,13 +61,14 @@ async def test_a_turn_that_ends_while_the_next_is_looked_up_still_serves_it():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("state_bytes", [0, 1000])
 @virtual
-async def test_a_node_that_moves_keeps_the_state_of_the_layers_that_stay():
-    async with room_of(FRONT, BACK, LayerRange(9, 12)) as room, trio.open_nursery() as nursery:
+async def test_a_node_that_moves_keeps_the_state_of_the_layers_that_stay(state_bytes):
+    async with room_of(FRONT, BACK, LayerRange(9, 12), state_bytes=state_bytes) as room, trio.open_nursery() as nursery:
         node, rows = room.nodes[2], computed(room)
 
         async def move():
-            new = HashEngine(spec(), LayerRange(4, 9), generation=2, recurrent=True)
+            new = HashEngine(spec(), LayerRange(4, 9), generation=2, recurrent=True, state_bytes=state_bytes)
             await node.copies.hand_over(node.engine, new)
             node.served.engine, node.layers, node.epoch = new, new.info.layers, 2
             room.publish()

@@ -14,6 +14,8 @@ from meshd.inference.hash_engine import reference
 from tests.chain.copies.rooms import BACK, ENTRY, FRONT, WHOLE, over, virtual
 from tests.chain.room import LAYERS, node_id, open_room
 
+pytestmark = pytest.mark.slow
+
 PROMPT = tuple(Random(3).randbytes(7000))
 MAX_PREFILL_REPLAY = 2048
 MAX_DECODE_REPLAY = 256

@@ -361,7 +361,8 @@ async def test_a_copy_starts_from_an_earlier_one_that_the_engine_has_not_evicted
 async def test_any_faults_under_drafts_and_spoilt_copies_change_no_token(seed):
     rng = Random(seed)
     cuts = [rng.randrange(1, LAYERS) for _ in range(3)]
-    async with room_of(*(LayerRange(*ends) for cut in cuts for ends in ((0, cut), (cut, LAYERS))), WHOLE) as room:
+    ranges = [LayerRange(*ends) for cut in cuts for ends in ((0, cut), (cut, LAYERS))]
+    async with room_of(*ranges, WHOLE, state_bytes=100 if seed % 3 == 2 else 0) as room:
         room.drafts = lambda _request: ScriptedDrafts((*PROMPT, *RIGHT), rng, 0.7)
         for number in range(1, 8):
             spoil(room.nodes[number].engine, rng, share=rng.choice([0.0, 0.1]))

@@ -39,10 +39,13 @@ def small_spans(monkeypatch):
 
 
 @contextlib.asynccontextmanager
-async def started(folder, *ranges, size=64 * MB, tenants=(), mesh="m", step_ms=40.0, recurrent=False, **more):
+async def started(
+    folder, *ranges, size=64 * MB, tenants=(), mesh="m", step_ms=40.0, recurrent=False, state_bytes=0, **more
+):
     """New nodes with the disks of the former ones."""
     async with open_room() as room, trio.open_nursery() as nursery:
         room.copying, room.disks, room.recurrent = CopySettings(), {}, recurrent
+        room.state_bytes = state_bytes
         for number, layers in enumerate(ranges or [WHOLE], 1):
             room.disks[number] = DiskCache(
                 folder / str(number), size, tenants=lambda: tenants, mesh=lambda: mesh, **more
@@ -407,3 +410,13 @@ async def test_a_conversation_without_a_place_in_the_queue_is_reported(tmp_path,
         await room.ask(ENTRY, REQUEST)
     assert not files(tmp_path)
     assert any("not written to the disk: 1." in warning for warning in room.disks[1].warnings)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("prompt_len", [3074, 3100])
+@virtual
+async def test_a_chat_with_whole_states_is_reused_after_a_restart_although_its_end_is_rewritten(tmp_path, prompt_len):
+    first = GenerationRequest(tuple(Random(3).randbytes(prompt_len)), 8, answers=())
+    second = replace(first, prompt=(*first.prompt[:-4], *PROMPT[:20]))
+    assert await cached(tmp_path, FRONT, BACK, request=first, state_bytes=1000) == 0
+    assert await cached(tmp_path, FRONT, BACK, request=second, state_bytes=1000) >= 0.97 * prompt_len
