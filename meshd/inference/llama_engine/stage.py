@@ -39,7 +39,6 @@ from meshd.inference.llama_engine.graph.decode_matmuls import DecodeMatmuls
 from meshd.inference.llama_engine.graph.matmul import MAX_DECODE_ROWS, Matrix
 from meshd.inference.llama_engine.graph.passes import Pass
 from meshd.inference.llama_engine.kernels.native import KNOWN_FINGERPRINTS, Kernels, Suite
-from meshd.inference.llama_engine.kv.checkpoints import GENERATION_PROMPT_TOKENS
 from meshd.inference.llama_engine.kv.copier import LlamaCopier
 from meshd.inference.llama_engine.kv.pool import PASS_ROWS
 from meshd.inference.llama_engine.kv.states import LlamaState
@@ -52,6 +51,7 @@ from meshd.inference.llama_engine.variants import load_segment, sessions_for
 from meshd.inference.llama_engine.weights.from_disk.streamer import WeightStreamer
 from meshd.inference.llama_engine.weights.reader import WeightReader
 from meshd.inference.llama_engine.weights.token_table import TokenTable
+from meshd.inference.marks import GENERATION_PROMPT_TOKENS
 from meshd.inference.worker.copying_stage import Bytes, StateRows
 from meshd.inference.worker.stage import Item, in_passes
 from meshd.links.interface import Message

@@ -39,7 +39,7 @@ import numpy as np
 
 from meshd.errors import Busy
 from meshd.inference.llama_engine.kv.pool import PASS_ROWS
-from meshd.inference.marks import MAX_BREAKPOINTS
+from meshd.inference.marks import GENERATION_PROMPT_TOKENS, MAX_BREAKPOINTS
 from meshd.inference.worker.stage import Array
 
 # A session keeps at most this many checkpoints, not counting those for draft tokens and cache breakpoints.
@@ -55,9 +55,6 @@ _MIN_KEPT_SESSIONS: Final = 3
 # llama.cpp rebuild its graph.
 DECODE_CHECKPOINT_SPACING: Final = 16
 _WINDOW_CHECKPOINTS: Final = 3  # A session keeps at most this many sliding-window checkpoints.
-# This many tokens at the end of a prompt may be the generation prompt, which the chat template can render
-# differently in the next turn.
-GENERATION_PROMPT_TOKENS: Final = 8
 
 
 @dataclass(eq=False)
