@@ -165,8 +165,9 @@ def cut_note(spec: ModelSpec, stride: Stride) -> str:
 
 
 def _tied_note(spec: ModelSpec, stride: Stride) -> str:
-    piece = max((LayerRange(*ends) for ends in pairwise(spec.boundaries(stride))), key=len)
-    if isinstance(stride, int) or len(piece) == 1:
+    groups = [LayerRange(start, end) for start, end in pairwise(spec.boundaries(stride)) if end - start > 1]
+    if isinstance(stride, int) or not groups:
         return ""
+    piece = max(groups, key=spec.weight_bytes)
     size_mb = math.ceil(spec.weight_bytes(piece) / MB)
     return f"layers {piece} of {spec.name} share a cache or a table, so one device must hold their {size_mb} MB"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
@@ -90,8 +89,8 @@ def failure_cost(model: LocalModel, plan: RoomPlan, names: Sequence[str], settin
             NodeLoss(
                 names[seat.index],
                 fallback="replica" if not lost else "spare" if can_have_spare else "none",
-                disk_mb=math.ceil(sum(map(spec.weight_bytes, lost)) / MB),
-                read_mb=math.ceil(sum(read_bytes(spec, layers) for layers in lost) / MB),
+                disk_mb=round(sum(map(spec.weight_bytes, lost)) / MB),
+                read_mb=round(sum(read_bytes(spec, layers) for layers in lost) / MB),
             )
         )
     inexact = "a GPU's rounding depends on the batch" if plan.uses_gpus else why_inexact(model)

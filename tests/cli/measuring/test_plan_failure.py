@@ -10,7 +10,9 @@ from meshd.cli import run
 from meshd.cli.measuring.plan_devices import ThisDevice
 from meshd.models.download.pull import pull
 from meshd.models.storage.store import ModelStore
+from meshd.planning.footprint import cut_note
 from tests.models.download.hub_server import Hub
+from tests.planning.specs import spec
 
 
 @pytest.fixture
@@ -72,3 +74,7 @@ def test_the_plan_from_a_header_on_the_hub_equals_the_plan_after_the_pull(plan, 
         assert hub.sent_bytes < path.stat().st_size / 4
         pull("org/name", ModelStore.under(tmp_path), quantised=True)
     assert plan(before["model"], "70,70", "--json") == before
+
+
+def test_the_note_on_indivisible_layers_names_the_heaviest_group():
+    assert cut_note(spec((10.0, 10.0, 50.0, 50.0, 500.0)), (2, 4)).startswith("layers 2..4 ")
