@@ -19,7 +19,7 @@ import numpy as np
 
 from meshd.errors import BadTensor, EngineFailed
 from meshd.inference.llama_engine.ggml import F16, F32, Array
-from meshd.inference.llama_engine.kv.state_fields import Cells, Field, Number, Tensor, locate, require
+from meshd.inference.llama_engine.kv.state_fields import Cells, Field, Number, SavedTensor, locate, require
 from meshd.inference.llama_engine.kv.value_types import KvType
 from meshd.inference.worker.copying_stage import Bytes, all_finite
 
@@ -39,31 +39,31 @@ class WantedRows:
     part: slice
 
 
-def _plane_bytes(tensor: Tensor) -> int:
+def _plane_bytes(tensor: SavedTensor) -> int:
     """Return the bytes per position that a tensor adds to its layer's plane. Parts of rows are padded to 32 bits."""
     if tensor.window or not tensor.ratio:
         return 0
     return tensor.row_bytes if tensor.ratio == 1 else 4 * -(-tensor.row_bytes // (4 * tensor.ratio))
 
 
-def _snapshot_bytes(tensor: Tensor) -> int:
+def _snapshot_bytes(tensor: SavedTensor) -> int:
     """Return the bytes that a tensor adds to its layer's snapshot."""
     return tensor.row_bytes * (tensor.window if tensor.ratio == 1 else 1)
 
 
-def _carried_rows(tensor: Tensor, start: int, end: int) -> slice:
+def _carried_rows(tensor: SavedTensor, start: int, end: int) -> slice:
     """Return the rows of a tensor that the positions ``[start, end)`` of its plane carry, wholly or in part."""
     if tensor.ratio == 1:
         return slice(start, end)
     return slice(max(0, start // tensor.ratio - 1), (end - 1) // tensor.ratio)
 
 
-def _latest_row(tensor: Tensor, end: int) -> slice:
+def _latest_row(tensor: SavedTensor, end: int) -> slice:
     """Return the last complete row of a compressed cache at position ``end``. The slice is empty if there is none."""
     return slice(max(0, tensor.rows(end) - 1), tensor.rows(end))
 
 
-def _spread(tensor: Tensor, rows: Array, start: int, end: int) -> tuple[Array, Array]:
+def _spread(tensor: SavedTensor, rows: Array, start: int, end: int) -> tuple[Array, Array]:
     """Copy the `_carried_rows` of a compressed cache, and return two views of the copy: by row and by position."""
     width = _plane_bytes(tensor)
     blank = int(start < tensor.ratio)  # The positions before the first complete row carry zeros.
@@ -94,7 +94,7 @@ class InferredFormat:
         # These two map a tensor's key to its byte range within one position of its plane, and within its snapshot.
         self._in_plane: dict[int, slice] = {}
         self._in_snapshot: dict[int, slice] = {}
-        for tensor in (field for field in fields if isinstance(field, Tensor)):
+        for tensor in (field for field in fields if isinstance(field, SavedTensor)):
             block = tensor.block
             if size := _plane_bytes(tensor):
                 require(tensor.ggml_type == kv_type.ggml_type)
@@ -161,16 +161,16 @@ class InferredFormat:
                     rows = rows[_latest_row(tensor, tokens)]
                 rows[:] = np.frombuffer(values, rows.dtype)[: rows.size].reshape(rows.shape)
 
-    def _snapshots_of(self, tensors: Iterable[tuple[Tensor, Array]]) -> dict[int, Bytes]:
+    def _snapshots_of(self, tensors: Iterable[tuple[SavedTensor, Array]]) -> dict[int, Bytes]:
         """Assemble the blocks' snapshots from the rows of their tensors. Missing rows are zero."""
         snapshots = {block: np.zeros(size, np.uint8) for block, size in self.snapshot_bytes.items()}
         for tensor, rows in tensors:
             snapshots[tensor.block][self._in_snapshot[tensor.key]][: rows.nbytes] = _as_bytes(rows).ravel()
         return {block: snapshot.data for block, snapshot in snapshots.items()}
 
-    def _tensors(self, tokens: int, keys: Mapping[int, slice]) -> list[tuple[Tensor, slice]]:
+    def _tensors(self, tokens: int, keys: Mapping[int, slice]) -> list[tuple[SavedTensor, slice]]:
         located = locate(self._fields, tokens)
-        return [(field, span) for field, span in located if isinstance(field, Tensor) and field.key in keys]
+        return [(field, span) for field, span in located if isinstance(field, SavedTensor) and field.key in keys]
 
     def _cells(self, tokens: int) -> list[tuple[Cells, slice]]:
         return [(field, span) for field, span in locate(self._fields, tokens) if isinstance(field, Cells)]
@@ -187,7 +187,9 @@ class RangeFormat(InferredFormat):
     def __init__(self, fields: Sequence[Field], kv_type: KvType) -> None:
         super().__init__(fields, kv_type)
         # The cells and the recurrent state are saved separately, so they are located from opposite ends.
-        ratios = [1 if isinstance(each, Cells) else each.ratio for each in fields if isinstance(each, Cells | Tensor)]
+        ratios = [
+            1 if isinstance(each, Cells) else each.ratio for each in fields if isinstance(each, Cells | SavedTensor)
+        ]
         require(set(ratios) <= {0, 1} and ratios == sorted(ratios, reverse=True))
 
     def split(self, data: Array, start: int, n: int) -> dict[int, Array] | None:
@@ -226,7 +228,7 @@ class WholeFormat(InferredFormat):
         blocks: int,
         vocabulary: int,
     ) -> None:
-        keys = {field.key for field in partial if isinstance(field, Tensor)}
+        keys = {field.key for field in partial if isinstance(field, SavedTensor)}
         super().__init__(_with_windows(fields, keys, window), kv_type, range(blocks))
         require(keys == self._in_snapshot.keys() - self._in_plane.keys())
         self._partial = _with_windows(partial, keys, window)
@@ -269,7 +271,7 @@ class WholeFormat(InferredFormat):
         located = locate(self._fields if checkpoint is None else self._partial, position)
         _check_state(located, source, position)
         for field, span in located:
-            if isinstance(field, Tensor) and field.key not in self._in_plane:
+            if isinstance(field, SavedTensor) and field.key not in self._in_plane:
                 found.append((field, field.view(source[span])))
         return self._snapshots_of(found)
 
@@ -294,7 +296,7 @@ def _check_state(located: Sequence[tuple[Field, slice]], data: Array, tokens: in
             _check_order(_records(field, data[span]), tokens - field.rows(tokens))
 
 
-def _wanted(tensor: Tensor, span: slice, rows: slice) -> WantedRows:
+def _wanted(tensor: SavedTensor, span: slice, rows: slice) -> WantedRows:
     """Locate some ``rows`` of a tensor whose data is at ``span``. A transposed tensor is read whole."""
     part = slice(span.start + rows.start * tensor.row_bytes, span.start + rows.stop * tensor.row_bytes)
     return WantedRows(tensor.key, span, span if tensor.transposed_bytes else part)
@@ -305,9 +307,9 @@ def _with_windows(fields: Sequence[Field], keys: set[int], window: int) -> list[
     marked = list(fields)
     is_windowed = False
     for index, field in reversed(list(enumerate(fields))):
-        if isinstance(field, Tensor):
+        if isinstance(field, SavedTensor):
             is_windowed = field.key in keys and field.ratio == 1
-        if is_windowed and isinstance(field, Cells | Tensor):
+        if is_windowed and isinstance(field, Cells | SavedTensor):
             marked[index] = replace(field, window=window)
-            is_windowed = isinstance(field, Tensor)
+            is_windowed = isinstance(field, SavedTensor)
     return marked

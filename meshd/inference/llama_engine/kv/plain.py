@@ -18,7 +18,7 @@ from meshd.inference.llama_engine.kv.head_major import buffers_are_known
 from meshd.inference.llama_engine.kv.inferred_format import RangeFormat
 from meshd.inference.llama_engine.kv.interface import SegmentKv
 from meshd.inference.llama_engine.kv.pool import DROPPED_SEQUENCE, PASS_ROWS, Pool, PoolShape
-from meshd.inference.llama_engine.kv.state_fields import SAMPLE_POSITIONS, Sample, infer_fields, require
+from meshd.inference.llama_engine.kv.state_fields import SAMPLE_POSITIONS, StateSample, infer_fields, require
 from meshd.inference.llama_engine.kv.state_format import SAMPLE_POSITION, SequenceFormat
 from meshd.inference.llama_engine.library import Context
 from meshd.inference.llama_engine.settings import SegmentSettings
@@ -196,7 +196,7 @@ class PlainKv(SegmentKv):
             samples = []
             for positions in SAMPLE_POSITIONS:
                 with self._sample_sequence(positions) as sequence:
-                    samples.append(Sample(self.pool.context.map_sequence(sequence)))
+                    samples.append(StateSample(self.pool.context.map_sequence(sequence)))
             return RangeFormat(infer_fields(samples, len(self._blocks.layout.blocks)), self._settings.kv_type)
 
     @contextmanager

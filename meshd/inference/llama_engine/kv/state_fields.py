@@ -59,7 +59,7 @@ class Cells:
 
 
 @dataclass(frozen=True, slots=True)
-class Tensor:
+class SavedTensor:
     """The data of one cache tensor of the layer ``block``. ``key`` identifies the tensor within its context.
 
     It has a row for every ``ratio`` tokens, but at most ``window`` rows if that is set. With a ratio of 0 it is a single
@@ -84,10 +84,10 @@ class Tensor:
         return data.reshape(-1, self.row_bytes)
 
 
-Field: TypeAlias = bytes | Number | Cells | Tensor
+Field: TypeAlias = bytes | Number | Cells | SavedTensor
 
 
-class Sample:
+class StateSample:
     """A saved state, split into its tensors and the numbers before, between and after them."""
 
     def __init__(self, state: StateMap) -> None:
@@ -116,7 +116,7 @@ def require(is_understood: bool) -> None:
         raise EngineFailed(UNKNOWN_FORM)
 
 
-def infer_fields(samples: Sequence[Sample], blocks: int) -> list[Field]:
+def infer_fields(samples: Sequence[StateSample], blocks: int) -> list[Field]:
     """Return the fields of a state, given its samples at `SAMPLE_POSITIONS` in a model with ``blocks`` layers."""
     short, long = samples
     require([each.name for _, each, _ in short.tensors] == [each.name for _, each, _ in long.tensors])
@@ -128,14 +128,14 @@ def infer_fields(samples: Sequence[Sample], blocks: int) -> list[Field]:
         short_bytes = sum(short.tensors[index][2])
         long_bytes = sum(ranges)
         if short_bytes == long_bytes:
-            fields.append(Tensor(key, block, tensor.type, long_bytes, ratio=0))
+            fields.append(SavedTensor(key, block, tensor.type, long_bytes, ratio=0))
         elif short_bytes * _COUNTS[1] == long_bytes * _COUNTS[0]:
             transposed_bytes = tensor.nb[0] if len(ranges) > _COUNTS[1] else 0
-            fields.append(Tensor(key, block, tensor.type, long_bytes // _COUNTS[1], 1, transposed_bytes))
+            fields.append(SavedTensor(key, block, tensor.type, long_bytes // _COUNTS[1], 1, transposed_bytes))
         else:
             row_bytes = tensor.nb[1]
             ratio = _ratio(short_bytes / row_bytes, long_bytes / row_bytes)
-            fields.append(Tensor(key, block, tensor.type, row_bytes, ratio))
+            fields.append(SavedTensor(key, block, tensor.type, row_bytes, ratio))
         fields += _number_fields(short.numbers[index + 1], long.numbers[index + 1])
     return fields
 
@@ -186,7 +186,7 @@ def locate(fields: Sequence[Field], tokens: int) -> list[tuple[Field, slice]]:
     for field in fields:
         if isinstance(field, bytes):
             size = len(field)
-        elif isinstance(field, Tensor):
+        elif isinstance(field, SavedTensor):
             size = field.rows(tokens) * field.row_bytes
         elif isinstance(field, Cells):
             size = 4 + 4 * field.rows(tokens) * len(field.record)

@@ -16,7 +16,7 @@ from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.kv.inferred_format import WholeFormat, ids_in_planes, ids_to_planes
 from meshd.inference.llama_engine.kv.pool import Pool, PoolShape
 from meshd.inference.llama_engine.kv.recurrent import RecurrentKv
-from meshd.inference.llama_engine.kv.state_fields import SAMPLE_IDS, SAMPLE_POSITIONS, Sample, infer_fields
+from meshd.inference.llama_engine.kv.state_fields import SAMPLE_IDS, SAMPLE_POSITIONS, StateSample, infer_fields
 from meshd.inference.llama_engine.kv.swapping_pool import SwappingPool
 from meshd.inference.llama_engine.library import Context
 from meshd.inference.llama_engine.settings import SegmentSettings
@@ -144,7 +144,7 @@ class SwappedKv(RecurrentKv):
             vocabulary=self.pool.context.model.vocabulary,
         )
 
-    def _samples(self, positions: range, token: int) -> list[Sample]:
+    def _samples(self, positions: range, token: int) -> list[StateSample]:
         """Return the whole and the partial state of a sequence that has ``token`` at ``positions``."""
         with self._sample_sequence(positions, token) as sequence:
-            return [Sample(self.pool.context.map_sequence(sequence, partly=partly)) for partly in (False, True)]
+            return [StateSample(self.pool.context.map_sequence(sequence, partly=partly)) for partly in (False, True)]

@@ -15,6 +15,7 @@ from meshd.inference.llama_engine.kernels.choice import choose_kernels
 from meshd.inference.llama_engine.kv.value_types import KV_Q8
 from meshd.inference.llama_engine.library import Context
 from meshd.inference.llama_engine.stage import LlamaStage
+from meshd.inference.llama_engine.weights.from_disk.streamer import DiskNotes, WeightStreamer
 from meshd.models.download.pull import pull
 from meshd.models.formats.manifest import read_manifest
 from meshd.models.sizes.offload import GpuLimit
@@ -22,7 +23,6 @@ from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import MB
 from tests.fakes import gpu
 from tests.inference.llama.kv.replicas import IDS, PROMPT, Route, assert_replicates
-from tests.inference.llama.weights.test_from_disk import from_disk
 from tests.models.real_shapes import write_narrow
 
 pytestmark = [pytest.mark.gguf, pytest.mark.slow]
@@ -84,7 +84,8 @@ def test_invalid_values_never_reach_llama_cpp_and_leave_the_session_usable(store
 
 def test_a_spare_resumes_a_session_and_exports_it_during_a_pass(stored):
     folder = stored(COMPRESSED)
-    with loaded(folder) as stage, closing(from_disk(folder, stage.layers, None)) as spare:
+    disk = WeightStreamer(folder, read_manifest(folder).spec.whole, DiskNotes(), kernels=None, most_held_bytes=MB)
+    with loaded(folder) as stage, loaded(folder, disk=disk) as spare:
         source = Route([stage])
         target = Route([spare])
         truth = source.step(0, IDS[:192])
