@@ -30,7 +30,7 @@ from meshd.models.formats.qspec import DISK_FULL, REFUSED, TEMPORARY_QSPEC_FILE,
 from meshd.models.formats.spec import open_folder
 from meshd.models.gguf.reader import GgufTensor
 from meshd.models.sharing.fetch import Fetcher
-from meshd.models.storage import backup
+from meshd.models.storage import backup, downloads
 from meshd.system.job_lines import JobLine
 from meshd.system.jobs import JobResult
 from meshd.vocabulary import LayerRange
@@ -138,7 +138,7 @@ class ProvingDevice(Device):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-def _record(folder: Path, *, draft: Path, progress=None) -> None:
+def _record(folder: Path, *, draft: Path) -> None:
     """Write a qspec by the same file operations as the real recorder."""
     with disk_errors(folder):
         opened = open_folder(folder)
@@ -151,6 +151,16 @@ def _record(folder: Path, *, draft: Path, progress=None) -> None:
         system.flush(draft)
         with backup.changing(folder):
             system.replace(draft, folder / QSPEC_FILE)
+
+
+def _record_in_pull(folder: Path, *, draft: Path, progress) -> None:
+    """Record a qspec, and discard its draft after a success or a refusal, as `cli.pulling.qspec.record` does."""
+    try:
+        _record(folder, draft=draft)
+    except ModelRefused:
+        downloads.discard(draft.parent)
+        raise
+    downloads.discard(draft.parent)
 
 
 async def _run_recorder(command, *, on_line, **_options) -> JobResult:
@@ -241,7 +251,7 @@ def simulated_imports() -> Iterator[None]:
         "meshd.models.formats.qspec._SLOW_BYTES": 1,
         "meshd.inference.engines.EngineKind.installed": True,
         "meshd.inference.text.trial.try_chat": lambda _: TemplateFacts(),
-        "meshd.cli.pulling.pull.record": _record,
+        "meshd.cli.pulling.pull.record": _record_in_pull,
         "meshd.cli.pulling.pull._room_digests": _room_digests,
         "meshd.cli.pulling.pull.trust_pips_certificates": lambda: None,
         "meshd.cli.pulling.pull.bars": lambda **_: contextlib.nullcontext(lambda *_: None),
