@@ -413,7 +413,7 @@ def _sharded_layout(metadata: Metadata, division: Division, layers: LayerRange) 
     recurrent = recurrent_layers(metadata)
     others = [layer for layer in range(count) if layer not in recurrent]
     rotating = _layers_with(metadata, "attention.rope_pattern", 1)
-    indexing = _layers_with(metadata, "attention.compress_ratios", _INDEXED_RATIO)
+    indexing = list(division.indexer_layers) or _layers_with(metadata, "attention.compress_ratios", _INDEXED_RATIO)
 
     def stand_in(kind: list[int]) -> int:
         """Choose which of the layers in ``kind`` a dummy padding layer should take its type and shapes from.

@@ -91,8 +91,9 @@ class Division:
     - ``id_layers`` lists the layers that read the token id.
     - ``lead`` is the number of the model's first layers that every shard needs. Dummy layers replace those that a shard
       lacks.
-    - ``indexer_layers`` lists the layers that have a sparse-attention indexer, if only some do and the metadata does not
-      say which. llama.cpp then infers them from the layer numbers, which differ in a shard.
+    - ``indexer_layers`` lists the layers that have a sparse-attention indexer. Each shard declares its own, and gets a
+      dummy layer if it has none. The list is empty unless llama.cpp would infer them from the layer numbers (GLM-5.2),
+      or would abort on a shard without one.
     - ``numbered_by_reader`` is true if the graph node of ``streams[0]`` has the number of the layer that reads it,
       instead of the layer that computes it (Step 3.5).
     """

@@ -18,7 +18,7 @@ import msgspec
 
 from meshd.errors import ModelRefused
 from meshd.models.gguf.architectures import Survey
-from meshd.models.gguf.division import OWN_CACHES
+from meshd.models.gguf.division import INDEXER_TYPES, OWN_CACHES
 from meshd.models.gguf.keep import needs_survey
 from meshd.models.gguf.reader import Gguf
 from meshd.system.python import module_command
@@ -37,7 +37,12 @@ def survey_gguf(model: Gguf, folder: Path) -> Survey | None:
     survey = _plain_survey(model, folder)
     if survey is None:
         return _run_inspection(model, folder, "--divide", "--own-caches")
-    return survey if survey.stride else _run_inspection(model, folder, "--divide")
+    if not survey.stride:
+        survey = _run_inspection(model, folder, "--divide")
+    # This attempt comes last, because earlier releases cannot run its result.
+    if not survey.stride and f"{model.metadata['general.architecture']}.{INDEXER_TYPES}" in model.metadata:
+        survey = _run_inspection(model, folder, "--divide", "--needs-indexer")
+    return survey
 
 
 def _plain_survey(model: Gguf, folder: Path) -> Survey | None:

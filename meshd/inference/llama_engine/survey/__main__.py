@@ -7,7 +7,8 @@ to the end. Fingerprints differ if llama.cpp derives anything from the layer ind
 token ids or an earlier layer's cache or output.
 
 With ``--divide``, `crossings.py` proposes a `Division`, which is verified in the same way. ``--own-caches`` is for
-models whose cache llama.cpp cannot partly share between sequences.
+models whose cache llama.cpp cannot partly share between sequences. ``--needs-indexer`` is for models in which it
+aborts on a shard without a sparse-attention indexer.
 
 The program reads the header from stdin. It prints a `Survey` as one line of JSON, and a second line if the model can be
 sharded. If the model cannot run, it prints the reason to stderr and exits with status 1.
@@ -91,7 +92,7 @@ class _Surveyor:
             if (found := next((cut for cut in cuts if self._holds(cut, layers)), None)) is not None:
                 yield found
 
-    def sharded_surveys(self) -> Iterator[Survey]:
+    def sharded_surveys(self, *, needs_indexer: bool = False) -> Iterator[Survey]:
         """Yield a description (survey) of the unsharded model, and then a second one if sharding can be verified.
 
         The second uses a `Division`, which lets shards exchange more than one tensor per token.
@@ -102,7 +103,8 @@ class _Surveyor:
             crossings = Crossings(whole, self._count, uncut.lookup)
             if (proposed := crossings.division()) is None or not proposed.cuts:
                 return
-            proposed = replace(proposed, indexer_layers=self._implicit_indexer_layers(crossings))
+            indexer_layers = crossings.indexer_layers() if needs_indexer else self._implicit_indexer_layers(crossings)
+            proposed = replace(proposed, indexer_layers=indexer_layers)
             cut = replace(uncut, stride=1, embedding=crossings.embedding, output=crossings.output)
             # Try three ways of sharding: as proposed, with per-layer scale factors restored, and with every layer
             # keeping its original index in its shard.
@@ -113,7 +115,7 @@ class _Surveyor:
                     return
 
     def _implicit_indexer_layers(self, crossings: Crossings) -> tuple[int, ...]:
-        """Return the layers with an indexer if shards must be told about them (`Division.indexer_layers`)."""
+        """Return the layers with an indexer, if only some have one and the metadata does not say which."""
         # Models with per-session caches declare these layers through other keys, such as their compression ratios.
         is_declared = self._own_caches or f"{self._config['model_type']}.{INDEXER_TYPES}" in self._original.metadata
         layers = crossings.indexer_layers()
@@ -215,6 +217,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("folder", type=Path)
     parser.add_argument("--divide", action="store_true")
     parser.add_argument("--own-caches", action="store_true")
+    parser.add_argument("--needs-indexer", action="store_true")
     given = parser.parse_args(arguments)
     try:
         if not tensors_are_known():
@@ -222,7 +225,8 @@ def main(arguments: list[str]) -> int:
                 "this build of llama.cpp has internals that meshd does not support; `meshd install` installs one"
             )
         surveyor = _Surveyor(given.folder, *json.load(sys.stdin.buffer), own_caches=given.own_caches)
-        for survey in surveyor.sharded_surveys() if given.divide else surveyor.surveys():
+        surveys = surveyor.sharded_surveys(needs_indexer=given.needs_indexer) if given.divide else surveyor.surveys()
+        for survey in surveys:
             sys.stdout.buffer.write(msgspec.json.encode(survey) + b"\n")
             sys.stdout.flush()
     except (MeshdError, MemoryError) as error:
