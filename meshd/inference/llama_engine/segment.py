@@ -109,6 +109,10 @@ class Segment:
             return self.weights.matrix(product, f"blk.{layer}.{block[2]}", layer)
         if self.blocks.ends_model and name in _HEADS:
             return self.weights.matrix(product, "output.weight", self.layers.end - 1)
+        # The head's small matrices, such as those of hyper-connections, must be batch-invariant too. They belong to no
+        # layer, so a tensor-parallel partner is never asked for them.
+        if self.blocks.ends_model and name.startswith("output_"):
+            return self.weights.matrix(product, name, self.layers.end)
         return None
 
     def regain_gpus(self) -> None:
