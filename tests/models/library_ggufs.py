@@ -22,6 +22,7 @@ from meshd.inference.llama_engine.location import library_folder
 from meshd.install import bootstrap
 from meshd.install.downloads import Downloads
 from meshd.install.llama import SOURCE
+from meshd.models.gguf.division import OWN_CACHES
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.writer import Part, write_gguf
 from tests.inference.text.tokenizers_on_disk import CHATML
@@ -58,6 +59,8 @@ DEEPER = {
     "std::vector<uint32_t>({0, 1, 2, 2})": "first(n_layer, {0, 1, 2, 2, 4, 5})",
     "std::vector<uint32_t>({0, 0, 4, 128})": "first(n_layer, {0, 0, 4, 128, 4, 128})",
 }
+# These large architectures are sharded through a `Division`, also by earlier releases.
+DIVIDED = (*OWN_CACHES, "kimi-k3", "mistral-large4", "mimo2", "minimax-01", "ernie4_5-moe")
 PRINTABLE = 94
 LETTERS = [*BYTES[:PRINTABLE], "Ġ", "Ċ", "Ġt"]
 

@@ -8,9 +8,9 @@ import pytest
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.cli.local_room import LocalRoom  # after the check for the extra
-from meshd.models.gguf.division import DIVIDED, OWN_CACHES
+from meshd.models.gguf.division import OWN_CACHES
 from meshd.models.storage.store import ModelStore
-from tests.models.library_ggufs import library_ggufs
+from tests.models.library_ggufs import DIVIDED, library_ggufs
 from tests.released.checkout import THIRD_RELEASE, code_from, export
 from tests.room.models.steps import CHANGED, IDS
 from tests.rooms import meshd, noise, serving, tried, until

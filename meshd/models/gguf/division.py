@@ -32,11 +32,6 @@ OWN_CACHES: Final = ("deepseek4", "deepseek41", "glm5-next", "qwen4exp")
 
 The survey detects any others by provoking that abort.
 """
-DIVIDED: Final = (*OWN_CACHES, "kimi-k3", "mistral-large4", "mimo2", "minimax-01", "ernie4_5-moe")
-"""The architectures whose graphs may be analysed for shard boundaries (`Division`).
-
-Smaller models are deliberately omitted, because earlier releases cannot run a model that is sharded in this way.
-"""
 TABLE: Final = "per_layer_token_embd"
 """The name of the per-layer embedding table, without ``.weight``."""
 # This GGUF key lists the layers that read the per-layer embedding table.

@@ -14,10 +14,10 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.cli.local_room import LocalRoom  # after the check for the extra
 from meshd.inference.llama_engine.kernels.choice import choose_kernels
 from meshd.models.download.pull import pull
-from meshd.models.gguf.division import DIVIDED, OWN_CACHES
+from meshd.models.gguf.division import OWN_CACHES
 from meshd.models.storage.store import ModelStore
 from tests.inference.llama.exactness import assert_divided_exactly
-from tests.models.library_ggufs import library_ggufs
+from tests.models.library_ggufs import DIVIDED, library_ggufs
 from tests.models.tiny_deepseek4 import tiny_deepseek4
 from tests.models.tiny_gguf import whole_logits
 from tests.room.models.steps import CHANGED, IDS

@@ -22,7 +22,6 @@ from meshd.inference.worker.stage import Item
 from meshd.models.download.pull import pull
 from meshd.models.formats.manifest import read_facts, read_manifest
 from meshd.models.gguf.architectures import stride_of
-from meshd.models.gguf.division import DIVIDED
 from meshd.models.sizes.offload import GpuLimit
 from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import MB, LayerRange
@@ -32,7 +31,7 @@ from tests.fakes import gpu
 from tests.fakes.gpu import StandIn
 from tests.inference.llama.exactness import copy_of
 from tests.models import tiny_gguf as tiny
-from tests.models.library_ggufs import library_ggufs
+from tests.models.library_ggufs import DIVIDED, library_ggufs
 from tests.models.real_shapes import write_narrow
 
 pytestmark = pytest.mark.gguf
