@@ -152,7 +152,7 @@ def test_the_installer_keeps_an_archive_only_if_its_gpu_computes(
     keep_engines_in(tmp_path / "engines", monkeypatch)
     assert [install_engine("gguf", LlamaSources(str(tmp_path))).how for _ in range(2)] == [f"from {taken}", ""]
     said = capsys.readouterr().err
-    assert (said.count("fetching gpu"), said.count("and chose another: gpu: ")) == (1, 0 if taken == "gpu" else 2)
+    assert (said.count("fetching gpu"), said.count("not taken: gpu: ")) == (1, 0 if taken == "gpu" else 2)
 
 
 # --- backends that work -----------------------------------------------------------------------------------------------
