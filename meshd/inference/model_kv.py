@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from dataclasses import replace
 from typing import Final
 
@@ -46,7 +47,8 @@ class ModelKv:
 
     def kv_bytes_from_disk(self, layers: LayerRange) -> int:
         """Return the KV budget for an engine that is about to run ``layers`` from disk."""
-        _, (grant,) = self._grants([KvUse(self._cost(layers))])
+        tokens = self._common_tokens([layers])
+        _, (grant,) = self._grants([KvUse(self._cost(layers, tokens))], tokens)
         return grant.kv_bytes
 
     def failover_bytes(self, tokens: int) -> int:
@@ -66,7 +68,7 @@ class ModelKv:
         The estimate assumes that a typical conversation's KV cache is in memory too.
         """
         pass_bytes = RESERVED_ROWS * WORKING_ROWS * 4 * self._spec.hidden_size
-        kept_bytes = self.kv_bytes_from_disk(layers) - self._cost(layers) - pass_bytes
+        kept_bytes = self.kv_bytes_from_disk(layers) - self._cost(layers, _TYPICAL_TOKENS) - pass_bytes
         return missed_share(self._spec, layers, max(0, kept_bytes))
 
     async def share_with(self, engine: Engine) -> None:
@@ -81,7 +83,8 @@ class ModelKv:
             self._divide()
 
     def _divide(self) -> None:
-        own_grant, grants = self._grants([self._use(engine) for engine in self._from_disk])
+        tokens = self._common_tokens([engine.info.layers for engine in self._from_disk])
+        own_grant, grants = self._grants([self._use(engine, tokens) for engine in self._from_disk], tokens)
         granted = dict(zip(self._from_disk, grants, strict=True))
         if (own := self._served.engine) is not None:
             granted = {own: own_grant, **granted}
@@ -97,19 +100,35 @@ class ModelKv:
         if grant != replace(before or KvGrant(0), kv_bytes=grant.kv_bytes):
             engine.limit_caches(grant.space_bytes, grant.occupied_bytes, grant.reserve)
 
-    def _grants(self, from_disk: list[KvUse]) -> tuple[KvGrant, list[KvGrant]]:
+    def _common_tokens(self, from_disk: list[LayerRange]) -> int:
+        """Return the length of the longest conversation that all engines could hold, but at least a typical length.
+
+        The budget is divided by the engines' costs at this length. Their ratio at a shorter length can be very
+        different, because boundary logs, sliding windows and recurrent states stop growing.
+        """
+        own = self._served.engine
+        if own is None or not from_disk:
+            return _TYPICAL_TOKENS
+
+        def total_bytes(tokens: int) -> int:
+            return sum(self._cost(layers, tokens) for layers in (own.info.layers, *from_disk))
+
+        shared_bytes = self._kv_bytes - disk_working_bytes(self._spec)
+        return max(_TYPICAL_TOKENS, bisect_right(range(1, self._spec.context + 1), shared_bytes, key=total_bytes))
+
+    def _grants(self, from_disk: list[KvUse], tokens: int) -> tuple[KvGrant, list[KvGrant]]:
         if not from_disk:
             return KvGrant(self._kv_bytes), []
         own = self._served.engine
-        own_use = self._use(own) if own else KvUse(0, held_bytes=self._kv_bytes // _LOADING_RESERVE_DIVISOR)
+        own_use = self._use(own, tokens) if own else KvUse(0, held_bytes=self._kv_bytes // _LOADING_RESERVE_DIVISOR)
         return divide_kv(self._kv_bytes, own_use, from_disk, disk_working_bytes(self._spec), copies=self._served.copies)
 
-    def _use(self, engine: Engine) -> KvUse:
+    def _use(self, engine: Engine, tokens: int) -> KvUse:
         health = engine.health()
         info = engine.info
         state_bytes = states_bytes(self._spec, info.layers, health.kv_total_bytes)
         used = health.kv_used_bytes, health.kv_held_bytes
-        return KvUse(self._cost(info.layers), *used, info.needed, state_bytes, health.kv_claimed_bytes)
+        return KvUse(self._cost(info.layers, tokens), *used, info.needed, state_bytes, health.kv_claimed_bytes)
 
-    def _cost(self, layers: LayerRange) -> int:
-        return max(1, kv_bytes_for(self._spec, layers, min(self._spec.context, _TYPICAL_TOKENS)))
+    def _cost(self, layers: LayerRange, tokens: int) -> int:
+        return max(1, kv_bytes_for(self._spec, layers, min(self._spec.context, tokens)))

@@ -1,5 +1,7 @@
 """A model's KV memory is shared between the node's own layers and those that run from its disk. In virtual time."""
 
+from dataclasses import replace
+
 import pytest
 import trio
 from hypothesis import given
@@ -166,3 +168,13 @@ async def test_a_prompt_makes_room_for_its_copy_if_any_at_once_and_a_long_conver
         await compute(own, run("new", FRONT, 256))
         assert own.health().kv_held_bytes == held_tokens * token_bytes
         await spare.aclose()
+
+
+@pytest.mark.parametrize(("own", "spare"), [(FRONT, BACK), (BACK, FRONT)])
+@virtual
+async def test_a_long_conversation_fits_both_engines_although_only_one_has_a_large_boundary_log(own, spare):
+    wide = replace(SPEC, dtype="Q8_0", hidden_size=4 * 4096, kv_bytes_per_token_layer=1024, context=1 << 20)
+    memory = ModelKv(wide, ServedModel(LocalModel(SPEC), engine=HashEngine(SPEC, own)))
+    memory.resize(KV_BYTES)
+    spare_bytes = memory.kv_bytes_from_disk(spare)
+    assert kv_bytes_for(wide, spare, 100_000) <= spare_bytes <= KV_BYTES - kv_bytes_for(wide, own, 100_000)
