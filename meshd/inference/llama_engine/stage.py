@@ -306,6 +306,7 @@ class LlamaStage:
 
     def rest(self) -> bool:
         self.memory.enforce_limit()
+        self.memory.logs.trim()
         if self.plan.skips_layers:
             return False
         if self.gpus:
@@ -460,7 +461,7 @@ class LlamaStage:
             at += len(part)
             # Log the output for replay after a failover. The last stage sends nothing downstream, so it needs no log.
             if layers.end < self.num_layers:
-                item.state.log.release_before(item.replay_from)
+                item.state.log.release_before(item.replay_from, item.whole_prompt_len)
                 item.state.log.write(item.start, part)
             yield part[len(part) - item.emit :]
 

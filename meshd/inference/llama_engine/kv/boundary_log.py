@@ -26,6 +26,7 @@ from weakref import WeakValueDictionary
 
 import numpy as np
 
+from meshd.inference.marks import TURN_BREAKPOINT_TOLERANCE, turn_breakpoint
 from meshd.inference.worker.stage import Array
 from meshd.vocabulary import MB
 
@@ -153,7 +154,8 @@ class BoundaryLog:
         self._store = store
         self._blocks: dict[int, _Block] = {}  # The keys are ascending, and block i starts at position i * BLOCK_ROWS.
         self._end = 0
-        self._released = 0  # The blocks before this one have been released to the store.
+        self._released = 0  # The blocks before this one have been released to the store, except for `_withheld`.
+        self._withheld: set[int] = set()
         self._is_pinned = False
 
     def write(self, start: int, rows: Array) -> None:
@@ -208,12 +210,22 @@ class BoundaryLog:
             block.is_shared = True
         self.truncate(end)
 
-    def release_before(self, end: int) -> None:
-        """Allow the rows before position ``end`` to be dropped, because no single failure will replay them."""
-        while not self._is_pinned and self._released < min(end, self._end) // BLOCK_ROWS:
-            if block := self._blocks.get(self._released):
+    def release_before(self, end: int, prompt_len: int = 0) -> None:
+        """Allow the rows before position ``end`` to be dropped, because no single failure will replay them.
+
+        The prompt's last rows are kept. If the next turn rewrites the response, a standby resumes from a snapshot
+        shortly before them.
+        """
+        if self._is_pinned:
+            return
+        stop = min(end, self._end) // BLOCK_ROWS
+        kept = range(turn_breakpoint(prompt_len) - TURN_BREAKPOINT_TOLERANCE, prompt_len)
+        candidates = self._withheld.union(range(self._released, stop))
+        self._withheld = {index for index in candidates if index >= stop or index * BLOCK_ROWS in kept}
+        self._released = max(self._released, stop)
+        for index in candidates - self._withheld:
+            if block := self._blocks.get(index):
                 self._store.release(block)
-            self._released += 1
 
     def pin(self) -> None:
         """Stop releasing rows, so that rows recomputed for a replay are not dropped again before they are read."""

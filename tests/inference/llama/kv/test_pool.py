@@ -153,3 +153,35 @@ def test_a_full_log_leaves_the_budget_to_the_context_and_its_dropped_rows_can_be
     assert np.array_equal(stage.boundary(state, 0, 640), sent)
     assert stage.memory.logs.ram_bytes <= limit
     stage.close()
+
+
+@pytest.fixture
+def short_log(tmp_path, monkeypatch):
+    """A first stage whose boundary log has RAM for 128 rows."""
+    folder = model(tmp_path)
+    monkeypatch.setattr(memory, "MAX_LOG_BYTES", 128 * 4 * read_manifest(folder).spec.hidden_size)
+    (stage,) = Chain(folder, 1).stages
+    yield stage
+    stage.close()
+
+
+def test_an_idle_stage_deletes_the_log_file_of_finished_sessions(short_log):
+    short_log.forward(short_log.layers, np.array(IDS[:256]))
+    file = short_log.memory.logs._file
+    short_log.rest()
+    assert file.closed
+
+
+def test_the_rows_at_the_end_of_a_prompt_are_kept_until_the_next_turn(short_log):
+    state = short_log.state(short_log.layers)
+
+    def run(start, end, prompt_len):
+        for at in range(start, end, 64):
+            item = Item(state, at, 64, 64, prompt_len, np.array(IDS[:64]), replay_from=at)
+            short_log.step(state.layers, [item], logits=False)
+
+    run(0, 512, 300)
+    assert len(short_log.boundary(state, 128, 300)) == 172
+    run(512, 640, 640)
+    with pytest.raises(NeedRows):
+        short_log.boundary(state, 128, 129)
