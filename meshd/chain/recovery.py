@@ -367,9 +367,10 @@ class HopLiveness:
 # 5. Spares, unless a replica is only full. No hedge takes one: it is slower than any replica, and would be woken in vain.
 
 REPLICATION_WAIT_S: Final = 7.0
-"""A request keeps running from disk for up to this long while its KV cache is sent to an in-memory replica.
+"""A request keeps running from disk for this long, if necessary, while its KV cache is sent to an in-memory replica.
 
-Whatever has not arrived by then is recomputed.
+A long conversation waits for as long as recomputing it would take. Whatever has not arrived by then is recomputed, which
+also stalls the earlier stages if they have dropped their logged outputs.
 """
 
 
@@ -481,8 +482,8 @@ class ReplacementPolicy:
         # Never migrate to a node that is itself shedding load, or two such nodes could pass a request back and forth.
         return None if found.missing or not found.swaps or any(map(self._replicas.draining, new)) else found
 
-    def into_memory(self, route: Route, now: float, *, exactly: bool) -> Rerouted | None:
-        """Return a route that replaces spares with in-memory replicas, or None.
+    def into_memory(self, route: Route, tokens: int, now: float, *, exactly: bool) -> Rerouted | None:
+        """Return a route that replaces spares with in-memory replicas for a session of ``tokens``, or None.
 
         With ``exactly``, the replicas must have the same numerics. Recently lost nodes are eligible, since the current
         route keeps running until the new one is ready.
@@ -502,7 +503,8 @@ class ReplacementPolicy:
         if self._memory_since is None:
             self._memory_since = now
         awaits_copy = any(self._replicas.awaits_copy(hop) for hop in found.route if hop not in route)
-        return None if awaits_copy and now < self._memory_since + REPLICATION_WAIT_S else found
+        wait_s = max(REPLICATION_WAIT_S, self._replicas.expected_s(found.route, tokens))
+        return None if awaits_copy and now < self._memory_since + wait_s else found
 
     def _reroute(
         self,

@@ -48,11 +48,13 @@ class Handover:
     def is_ready(self) -> bool:
         return self._prepared is not None and self._prepared.is_ready
 
-    def better_route(self, current: Attempt, recoveries: Sequence[Recovery], now: float) -> Rerouted | None:
+    def better_route(
+        self, current: Attempt, recoveries: Sequence[Recovery], tokens: int, now: float
+    ) -> Rerouted | None:
         """Return a route to migrate to if the current one uses a draining node or runs layers from disk, or else None.
 
         If all of a request's failovers were bit-exact, it keeps running from disk rather than move to a node whose
-        arithmetic could change its tokens.
+        arithmetic could change its output. ``tokens`` is the number of positions computed so far.
         """
         if self._prepared or now < self._search_at or current.dead:
             return None
@@ -62,7 +64,7 @@ class Handover:
         if any(hop.from_disk for hop in current.route):
             self._search_at = now + _SEARCH_INTERVAL_ON_DISK_S
             kept_its_tokens = bool(recoveries) and all(each.exact for each in recoveries)
-            return self._replacements.into_memory(current.route, now, exactly=kept_its_tokens)
+            return self._replacements.into_memory(current.route, tokens, now, exactly=kept_its_tokens)
         return None
 
     def prepare(self, number: int, rerouted: Rerouted, now: float) -> None:

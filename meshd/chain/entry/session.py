@@ -583,7 +583,7 @@ class Session:
         if ready := self._handover.take(self._current, now):
             return self._begin(ready.route, ready.swaps, now)
         effects = self._pump(now)
-        if better := self._handover.better_route(self._current, self.recoveries, now):
+        if better := self._handover.better_route(self._current, self.recoveries, self._window.acked, now):
             effects += self._prepare(better, now)
         return effects
 

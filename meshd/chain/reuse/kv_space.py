@@ -79,5 +79,7 @@ class KvSpace:
         member = self.directory.get(node)
         if load is None or member is None or (layers := member.advert.offer.layers) is None:
             return 0.0
-        empty, held, chat, full = (kv_bytes_for(self.spec, layers, n) for n in (0, cached, self.tokens, load.tokens))
+        # An engine charges each token an equal part of the boundary log's limit, so the log counts as linear here.
+        lengths = (0, cached, self.tokens, load.tokens)
+        empty, held, chat, full = (kv_bytes_for(self.spec, layers, n, bounded_log=False) for n in lengths)
         return load.kept_bytes / max(1, load.total_bytes) + (chat - held) / max(1, full - empty)

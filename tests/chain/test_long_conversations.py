@@ -1,0 +1,37 @@
+"""Routing decisions for conversations that outgrow the boundary log."""
+
+from dataclasses import replace
+
+import pytest
+
+from meshd.chain.entry.replicas import DirectoryReplicas
+from meshd.chain.recovery import REPLICATION_WAIT_S, ReplacementPolicy
+from meshd.chain.reuse.kv_space import KvLoad, KvSpace
+from meshd.chain.routing.bandit import BanditPlanner
+from meshd.models.hash_model import HashModel
+from meshd.models.sizes.kv_budget import kv_bytes_for
+from meshd.vocabulary import FIRST_SPARE_GENERATION, Hop, LayerRange
+from tests.chain.routing.rooms import member, node, room
+
+FRONT = LayerRange(0, 15)
+BACK = LayerRange(15, 30)
+
+
+@pytest.mark.parametrize(("tokens", "fits"), [(4000, True), (11_000, False)])
+def test_a_chat_takes_its_share_of_a_half_full_node_and_not_the_whole_log(tokens, fits):
+    spec = replace(HashModel(30).spec, dtype="Q8_0", hidden_size=4 * 4096, kv_bytes_per_token_layer=256)
+    budget = kv_bytes_for(spec, FRONT, 20_000)
+    space = KvSpace(room(member(1, (0, 15))), spec, {node(1): KvLoad(budget // 2, budget, 20_000)}, tokens)
+    assert space.holds((Hop(node(1), FRONT),)) == fits
+
+
+@pytest.mark.parametrize(("tokens", "wait_s"), [(64, REPLICATION_WAIT_S), (6400, 60.0)])
+def test_a_move_from_disk_waits_for_its_kv_cache_as_long_as_recomputing_would_take(monkeypatch, tokens, wait_s):
+    directory = room(member(1, (0, 15)), member(2, (15, 30)))
+    route = (Hop(node(1), FRONT), Hop(node(1), BACK, FIRST_SPARE_GENERATION))
+    replicas = DirectoryReplicas(BanditPlanner(), lambda: directory, directory.get(node(1)).advert.offer.digest, route)
+    monkeypatch.setattr(replicas, "copies", lambda _node: True)
+    policy = ReplacementPolicy(node(1), replicas)
+    for now in (0.0, wait_s - 1):
+        assert policy.into_memory(route, tokens, now, exactly=False) is None
+    assert policy.into_memory(route, tokens, wait_s + 1, exactly=False).route[1].node_id == node(2)
