@@ -2,7 +2,7 @@
 
 Every entry node tries the nodes with a projector in the same order, so a later turn finds its cached embeddings
 whichever entry node receives it. If a node fails, hangs or is busy, the next is tried. If none is left, the request
-waits for nodes that may be in a brief network outage. This module implements `inference.pictures.Vision`.
+waits for nodes that may be in a brief network outage. This module implements `inference.images.Vision`.
 
 It raises CallerError for an unreadable image, UnsupportedParameter if no node can run the projector, Busy if the nodes
 are overloaded, and StageUnavailable if no node with the first layer responds.
