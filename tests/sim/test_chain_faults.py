@@ -34,9 +34,10 @@ def test_rotating_seeds(batch: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("batch", [0, *(pytest.param(batch, marks=pytest.mark.soak) for batch in range(1, 30))])
-def test_replicated_and_damaged_whole_states_change_no_token(batch: int) -> None:
-    tallies = _run(range(BASE + batch * BATCH, BASE + (batch + 1) * BATCH), faults=40, whole_states=True)
+@pytest.mark.parametrize("seeds", [range(60, 70), pytest.param(range(BASE, BASE + 300), marks=pytest.mark.soak)])
+def test_replicated_and_damaged_whole_states_change_no_token(seeds: range) -> None:
+    """Only about one seed in six restores a state, so the short run has fixed seeds."""
+    tallies = _run(seeds, faults=40, whole_states=True)
     assert sum(tally.restored_states for tally in tallies) > 0
     assert sum(tally.rejected_pieces for tally in tallies) > 0
 
