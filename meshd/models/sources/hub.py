@@ -317,6 +317,7 @@ class HubSource(Source):
             if trial := context.early_trial:
                 trial.begin(folder, download.folder, download.tensors, survey, lacking_bytes=download.lacking_bytes)
                 download.on_written = trial.advance
+                download.on_damaged = trial.close
             hashes = download.run(context.report)
             link_all(download.folder, files, folder)
             return Filled(hashes, survey, flushed=files.keys(), checksums=download.checksums)

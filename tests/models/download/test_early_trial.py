@@ -1,5 +1,7 @@
 """A large GGUF's trial run begins while its weights arrive, and the regular one resumes from there."""
 
+from unittest.mock import Mock
+
 import numpy as np
 import pytest
 
@@ -7,8 +9,10 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 
 from meshd.inference.worker.record_qspec import record  # after the check for the extra
 from meshd.models.download import early_trial
+from meshd.models.download.huggingface.hub import DamagedDownload
 from meshd.models.download.pull import PullHooks, PullOptions, pull
 from meshd.models.formats.qspec import QspecFile
+from meshd.models.storage import downloads
 from meshd.models.storage.store import ModelStore
 from meshd.system.python import module_command
 from tests.models.download.hub_server import Hub
@@ -88,3 +92,23 @@ def test_an_interrupted_pull_ends_its_recorder(file, tmp_path, monkeypatch):
         pulled(file, store)
     assert children[0].returncode is not None
     assert not list(store.root.glob("new-*"))
+
+
+def test_the_recorder_ends_before_a_damaged_download_is_deleted(file, tmp_path, monkeypatch):
+    """Windows cannot delete a file that another process has open."""
+    recorder = Mock(has_finished=lambda: False)
+    discard = downloads.discard
+
+    def discard_as_on_windows(folder):
+        if not recorder.stop.called:
+            raise PermissionError("the file is being used by another process")
+        discard(folder)
+
+    monkeypatch.setattr(early_trial, "_Recorder", lambda *_: recorder)
+    monkeypatch.setattr(downloads, "discard", discard_as_on_windows)
+    store = ModelStore.under(tmp_path)
+    with Hub(file.parent).running() as hub:
+        hub.rot = file.name
+        with pytest.raises(DamagedDownload):
+            pulled("org/name:Q8_0", store, hub.endpoint)
+    assert not list(store.root.rglob("*.safetensors"))

@@ -123,6 +123,8 @@ class ScatteredDownload:
         self.checksums: list[Sha256WithChecksum] = []  # `run` fills this with one checksum per tensor.
         # `run` calls this with the hashes of newly written tensors, and with checksums that include theirs.
         self.on_written: Callable[[Mapping[str, str], Sequence[Sha256WithChecksum]], None] = lambda *_: None
+        # `run` calls this before it deletes a damaged download, because Windows cannot delete files that are open.
+        self.on_damaged: Callable[[], None] = lambda: None
         self._beginnings = {remote: header for header, remote in remotes.items()}
         self._headers = {name: encode_header(map(stored_form, tensors)) for name, tensors in files.items()}
         placed: dict[Path, list[_Extent]] = {header: [] for header in remotes}
@@ -208,6 +210,7 @@ class ScatteredDownload:
         try:
             self._repository.require_intact(remote, whole)
         except DamagedDownload:
+            self.on_damaged()
             layers.discard()
             self._own.discard()
             raise
