@@ -1,7 +1,8 @@
 """Recognises a local GGUF that is already imported, so that pulling it again does not copy it again.
 
 A pull is how users ask for an update, so this test is stricter than `Source.fingerprint`. It also covers each file's
-change time and link target, the projectors and draft heads beside it, and meshd's version. These functions block.
+change time and link target, the header, the projectors and draft heads beside it, and meshd's version.
+These functions block.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from meshd import __version__
 from meshd.errors import ModelRefused
@@ -17,7 +19,13 @@ from meshd.models.download.huggingface.hub_choice import is_projector
 from meshd.models.source_watch import version_of
 from meshd.models.sources.gguf_file import GgufFileSource
 from meshd.models.sources.source import PullContext, Source
+from meshd.models.sources.table import remembered_source
+from meshd.models.storage.checksums import new_checksum
 from meshd.models.storage.store import StoredModel
+
+# The receipt covers this much of the file's start, which holds the header. Metadata editors write through a memory map,
+# and on Windows that need not change any timestamp.
+_HEADER_BYTES: Final = 32 << 20
 
 
 def imported_copy(source: Source, context: PullContext) -> StoredModel | None:
@@ -26,7 +34,17 @@ def imported_copy(source: Source, context: PullContext) -> StoredModel | None:
     if receipt is None or not receipt.is_file() or (held := context.store.find(source.name)) is None:
         return None
     has_overrides = held.manifest.origin is not None and bool(held.manifest.origin.own)
-    return held if receipt.read_bytes() == held.spec.digest.encode() and not has_overrides else None
+    is_same_import = receipt.read_bytes() == held.spec.digest.encode() and _was_last_imported_from(held, source)
+    return held if is_same_import and not has_overrides else None
+
+
+def _was_last_imported_from(model: StoredModel, source: Source) -> bool:
+    """Return False if the same weights have since come from elsewhere, perhaps with another projector or draft head."""
+    try:
+        last = remembered_source(model.path)
+    except (ModelRefused, OSError, KeyError):  # The import rewrites a damaged record.
+        return False
+    return last is not None and last.place == source.place
 
 
 def import_with_receipt(source: Source, context: PullContext, run_import: Callable[[], StoredModel]) -> StoredModel:
@@ -45,9 +63,12 @@ def _receipt(source: Source, context: PullContext) -> Path | None:
         return None
     try:
         parts = list(source.local_files())
+        with parts[0].open("rb") as file:
+            header = new_checksum(file.read(_HEADER_BYTES)).hexdigest()
     except (ModelRefused, OSError):  # The import reports what is wrong with the files.
         return None
     beside = sorted(source.files_beside(context).names())
     sidecars = [Path(source.place).with_name(name) for name in beside if is_projector(name) or is_draft_head(name)]
     versions = map(version_of, [*parts, *sidecars])
-    return context.store.receipt(ascii([__version__, source.place, source.quantised, context.allow_zeros, *versions]))
+    inputs = [__version__, source.place, source.quantised, context.allow_zeros, header, *versions]
+    return context.store.receipt(ascii(inputs))

@@ -1,12 +1,14 @@
 """Pulling an imported GGUF again repeats neither its copy nor its trial run, unless something has changed."""
 
 import os
+import shutil
 
 import pytest
 
 from meshd.models.download.pull import PullHooks, PullOptions, pull
 from meshd.models.formats.checkpoint import QSPEC_FILE
 from meshd.models.gguf.reader import open_gguf
+from meshd.models.sources.table import remembered_source
 from meshd.models.storage.store import ModelStore
 from tests.models.tiny_gguf import tiny_gguf
 
@@ -70,3 +72,19 @@ def test_a_damaged_copy_is_still_repaired(file):
     flip(layer, -1)
     pulled(file)
     assert layer.read_bytes() == intact
+
+
+def test_an_edited_header_is_noticed_although_no_timestamp_changes(file, monkeypatch):
+    """Windows has no change time, and a write through a memory map need not update the modification time."""
+    monkeypatch.setattr("meshd.models.download.repeated_import.version_of", lambda path: path.stat().st_size)
+    first, _ = pulled(file)
+    key = b".context_length"
+    flip(file, file.read_bytes().index(key) + len(key) + 4)
+    assert pulled(file)[0].spec.context == first.spec.context + 1
+
+
+def test_a_file_is_imported_again_after_the_same_weights_came_from_elsewhere(file, tmp_path):
+    (tmp_path / "other").mkdir()
+    pulled(file)
+    pull(str(shutil.copy(file, tmp_path / "other")), ModelStore.under(tmp_path), quantised=True)
+    assert remembered_source(pulled(file)[0].path).place == str(file)
