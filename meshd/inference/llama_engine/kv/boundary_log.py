@@ -80,7 +80,7 @@ class LogStore:
         """Return an empty block and its buffer, evicting another block if the RAM is full."""
         if len(self._in_ram) >= self._max_blocks:
             self._evict()
-        rows = np.zeros((BLOCK_ROWS, self.width), np.float32)
+        rows: Array = np.zeros((BLOCK_ROWS, self.width), np.float32)
         block = _Block(rows)
         self._in_ram[next(self._serials)] = block
         return block, rows
@@ -176,7 +176,7 @@ class BoundaryLog:
         """Return the rows of positions ``[start, end)``, or None if any of them is missing."""
         if not 0 <= start <= end <= self._end:
             return None
-        parts = [np.empty((0, self._store.width), np.float32)]
+        parts: list[Array] = [np.empty((0, self._store.width), np.float32)]
         while start < end:
             index, offset = divmod(start, BLOCK_ROWS)
             count = min(end - start, BLOCK_ROWS - offset)

@@ -67,7 +67,7 @@ def _spread(tensor: SavedTensor, rows: Array, start: int, end: int) -> tuple[Arr
     """Copy the `_carried_rows` of a compressed cache, and return two views of the copy: by row and by position."""
     width = _plane_bytes(tensor)
     blank = int(start < tensor.ratio)  # The positions before the first complete row carry zeros.
-    padded = np.zeros((blank + len(rows), tensor.ratio * width), np.uint8)
+    padded: Array = np.zeros((blank + len(rows), tensor.ratio * width), np.uint8)
     by_row = padded[blank:, : tensor.row_bytes]
     by_row[:] = rows
     return by_row, padded.reshape(-1, width)[start % tensor.ratio :][: end - start]
@@ -111,7 +111,7 @@ class InferredFormat:
 
     def blank(self, start: int, end: int) -> Array:
         """Return a state for the positions ``[start, end)`` in which all tensor values are zero."""
-        data = np.zeros(self.size(end - start), np.uint8)
+        data: Array = np.zeros(self.size(end - start), np.uint8)
         for field, span in locate(self._fields, end - start):
             if isinstance(field, bytes):
                 data[span] = np.frombuffer(field, np.uint8)
@@ -163,7 +163,7 @@ class InferredFormat:
 
     def _snapshots_of(self, tensors: Iterable[tuple[SavedTensor, Array]]) -> dict[int, Bytes]:
         """Assemble the blocks' snapshots from the rows of their tensors. Missing rows are zero."""
-        snapshots = {block: np.zeros(size, np.uint8) for block, size in self.snapshot_bytes.items()}
+        snapshots: dict[int, Array] = {block: np.zeros(size, np.uint8) for block, size in self.snapshot_bytes.items()}
         for tensor, rows in tensors:
             snapshots[tensor.block][self._in_snapshot[tensor.key]][: rows.nbytes] = _as_bytes(rows).ravel()
         return {block: snapshot.data for block, snapshot in snapshots.items()}

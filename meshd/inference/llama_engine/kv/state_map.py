@@ -30,7 +30,7 @@ class StateMap:
 
     def __init__(self, size: int, save: Callable[[Array], object], buffers: Collection[int]) -> None:
         self.data = untouched_memory(size)
-        batches = [np.empty((4, 0), np.uintp)]
+        batches: list[Array] = [np.empty((4, 0), np.uintp)]
         hook = COPY_MANY(lambda _buffer, *arguments: batches.append(np.stack(batch_arrays(*arguments))))
         with contextlib.ExitStack() as stack:
             for buffer in map(GgmlBuffer.from_address, buffers):
