@@ -294,10 +294,17 @@ class Sequences:
 
         The checkpoints of a session's current chat turn are evicted only for draft tokens or for a later turn. An
         ordinary prefill checkpoint never evicts a cache breakpoint or a conversation's last checkpoint.
+
+        Draft tokens need only their first checkpoint, since the accepted ones can be recomputed from it. Their others
+        never evict one at the end of a prompt or at a cache breakpoint.
         """
         others = [each for each in self._sessions.values() if each is not session]
         if checkpoint.turn or checkpoint.brief:
-            return self._least_needed([*others, session])
+            chosen = self._least_needed([*others, session])
+            first = session.first_draft_position
+            can_roll_back = first is not None and any(each.position >= first for each in session.checkpoints)
+            serves_prompts = chosen is not None and (chosen.turn or chosen.marked)
+            return None if checkpoint.brief and can_roll_back and serves_prompts else chosen
         chosen = self._least_needed(others)
         is_last = self._can_checkpoint_every_session and any(each.checkpoints == [chosen] for each in others)
         return None if chosen and (chosen.marked or is_last) and not checkpoint.marked else chosen

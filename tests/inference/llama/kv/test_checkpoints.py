@@ -23,6 +23,7 @@ from meshd.inference.worker.kv.sessions import Sessions
 from meshd.inference.worker.stage import Item
 from meshd.models.sizes.kv_budget import RECURRENT_SESSIONS
 from meshd.vocabulary import MB, LayerRange
+from tests.models.real_shapes import write_narrow
 from tests.models.tiny_gguf import TOKENS, stored, tiny_gguf
 
 pytestmark = pytest.mark.gguf
@@ -225,3 +226,24 @@ def test_four_chats_that_take_turns_keep_a_checkpoint_each(stage, keeps_answer):
             sessions.drop("s", {ALL: whole if keeps_answer else prompt})
             del state
             assert not turn or have == (prompt_len - 14 if keeps_answer else (prompt_len - 32) // 64 * 64)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("accepted", [1, 28])
+def test_more_draft_tokens_than_sequences_leave_a_checkpoint_for_the_next_turn(tmp_path, accepted):
+    """DeepSeek V4 computes each draft token in its own pass, and each pass asks for a checkpoint."""
+    layers = LayerRange(0, 4)
+    prompt_len = 150
+    folder = stored(write_narrow("deepseek-v4-flash", tmp_path / "narrow.gguf", 4), tmp_path / "m")
+    with closing(LlamaStage(folder, layers, threads=1, kv_bytes=32 * MB)) as stage:
+
+        def step(state, start, end, **options):
+            item = Item(state, start, end - start, 1, prompt_len, IDS[start:end], prompt_len, **options)
+            return stage.step(layers, [item], logits=True)[0]
+
+        state = stage.state(layers)
+        step(state, 0, 160)
+        step(state, 160, 192, final=161)
+        assert state.reach(prompt_len - 1) == 128
+        end = 161 + accepted
+        np.testing.assert_array_equal(step(state, end, end + 1), step(stage.state(layers), 0, end + 1))
