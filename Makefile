@@ -111,9 +111,10 @@ lint-platforms: .venv/ready ## mypy as on Windows and macOS
 	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
 
-docs: .venv/ready ## regenerate the settings table and the charts of the manual
+docs: .venv/gguf ## regenerate the tables and charts of the manual (takes minutes)
 	$(BIN)/python -m tests.docs.configuration
 	$(BIN)/python -m benchmarks.charts
+	$(BIN)/python -m tests.docs.large_models
 
 bench: .venv/gguf kernels ## every benchmark, JSON lines under benchmarks/results
 	@$(BIN)/meshd pull smollm2-135m@bf16
