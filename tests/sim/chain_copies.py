@@ -21,13 +21,12 @@ class SimCopies:
         self.counts = Counter()
 
     def after_step(self, node, run, nodes):
-        """Sometimes replicate the session of ``run`` to a node that has some of its layers."""
+        """Sometimes replicate the session of ``run`` to the nodes that have some of its layers."""
         hop = node.hops.hop(run.session, run.layers)
         if not (hop and hop.final) or self._rng.random() > 0.1:
             return
         peers = [peer for peer in nodes if peer is not node and peer.responsive and peer.layers.overlaps(hop.layers)]
-        if peers:
-            peer = self._rng.choice(peers)
+        for peer in peers:
             with contextlib.suppress(NeedRows):
                 self._replicate(node.worker, peer.worker, hop, hop.layers.within(peer.layers), run.prompt_len)
 

@@ -36,10 +36,16 @@ def test_rotating_seeds(batch: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(60, 70), pytest.param(range(BASE, BASE + 300), marks=pytest.mark.soak)])
 def test_replicated_and_damaged_whole_states_change_no_token(seeds: range) -> None:
-    """Only about one seed in six restores a state, so the short run has fixed seeds."""
+    """Most seeds restore no state, so the short run has fixed seeds."""
     tallies = _run(seeds, faults=40, whole_states=True)
     assert sum(tally.restored_states for tally in tallies) > 0
     assert sum(tally.rejected_pieces for tally in tallies) > 0
+
+
+def test_a_third_slow_node_is_avoided_although_two_hedges_already_run() -> None:
+    tally = run_schedule(54, 40, calm=True, warm=True, whole_states=True)
+    assert tally.answered > 0
+    assert tally.failed == 0
 
 
 @pytest.mark.soak

@@ -761,10 +761,19 @@ class Session:
         return self._begin(old.route, old.swaps, now, replayed=old.replayed)
 
     def _hedge(self, slow: set[NodeId], reason: str, now: float) -> list[Effect]:
-        if self._current.dead or not slow or len(self._attempts.live) >= MAX_LIVE_ATTEMPTS:
+        """Start a parallel attempt that avoids the ``slow`` nodes.
+
+        At the limit of attempts, it replaces an earlier hedge that also needs one of those nodes.
+        """
+        live = self._attempts.live
+        is_at_limit = len(live) >= MAX_LIVE_ATTEMPTS
+        replaceable = [hedge for hedge in live[1:-1] if hedge.nodes & slow]
+        if self._current.dead or not slow or (is_at_limit and not replaceable):
             return []
         found = self._rerouter.beside(self.route, slow, reason, now)
         if found is None:
             return []
+        if is_at_limit:
+            replaceable[0].dead = True
         self.hedges += 1
         return self._fail_over(found, now, hedge=True)
