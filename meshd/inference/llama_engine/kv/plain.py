@@ -14,6 +14,7 @@ from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
 from meshd.inference.llama_engine.graph.cell_lists import CellLists, lacks_cell_list
 from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
 from meshd.inference.llama_engine.graph.rules import NodeRule
+from meshd.inference.llama_engine.graph.top_k import StableTopK
 from meshd.inference.llama_engine.kv.head_major import buffers_are_known
 from meshd.inference.llama_engine.kv.inferred_format import RangeFormat
 from meshd.inference.llama_engine.kv.interface import SegmentKv
@@ -127,11 +128,11 @@ class PlainKv(SegmentKv):
 
     def _rules(self, what: Pass, _graph: Mapping[int, GgmlTensor], /) -> list[NodeRule]:
         """Create the rules that override how individual graph nodes are computed in this forward pass."""
-        return [*self._weights.rules(what), self._attention_rule()]
+        return [*self._weights.rules(what), *self._attention_rules()]
 
-    def _attention_rule(self) -> NodeRule:
-        """Return the graph rule for attention operations that fall back to llama.cpp's kernel."""
-        return CellLists(lacks_cell_list)
+    def _attention_rules(self) -> list[NodeRule]:
+        """Return the graph rules for attention operations that meshd's kernels do not compute."""
+        return [CellLists(lacks_cell_list), StableTopK()]
 
     def _select(self, what: Pass) -> Pass:
         """Load a pass's sequences into the context, and return the pass with the context's sequence ids."""

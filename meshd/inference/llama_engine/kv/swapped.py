@@ -71,8 +71,9 @@ class SwappedKv(RecurrentKv):
     def _context_maker(self, cells: int) -> partial[Context]:
         return partial(super()._context_maker(cells), sessions=1)
 
-    def _attention_rule(self) -> NodeRule:
-        return CellLists(can_take_list)
+    def _attention_rules(self) -> list[NodeRule]:
+        # The context holds one session, so llama.cpp's top-k always sees the same layout.
+        return [CellLists(can_take_list)]
 
     def _select(self, what: Pass) -> Pass:
         return replace(what, sequences=self.pool.select(what.sequences))
