@@ -1,47 +1,48 @@
-/* Attention over a cache of keys and values in F16 or Q8_0. It gives the bits of scalar_attention.c quickly.
+/* Vectorised attention over an F16 or Q8_0 KV cache. It matches scalar_attention.c bit for bit.
  *
- * A task is several queries of one session and one head of the cache, so each key and value is read once for all of
- * them. Keys are transposed, so that a lane is a position. For values a lane is a dimension. No sum of floats crosses
- * lanes, and a cell that a query does not see has the weight 0, which changes no sum. So a row of a prompt has the bits
- * that it would have as a row of an answer.
+ * A task is several queries that share a session and a KV head, so each key and value is read once for all of them.
+ * Keys are transposed, so that each SIMD lane holds one position. For values, each lane holds one dimension. No float
+ * sum crosses lanes, and a masked cell has weight 0, which changes no sum. A token therefore gets identical results in
+ * prefill and in decode.
  *
- * Queries, scores and results have a row for each query, and lie in *panels* of PANEL columns, one behind the other. So
- * all strides are constants, and the scores of a long text are written once and read once, straight ahead.
+ * Queries, scores and results have one row per query, and are stored in consecutive *panels* of PANEL columns. All
+ * strides are therefore constants, and the scores of a long context are written once and read once, sequentially.
  */
 #include "dots.h"
 
 enum {
-    PANEL = 64,              /* positions, or dimensions */
-    QUERIES = 6,             /* whose sums of floats fit the registers */
-    FEW_QUERIES = 4,         /* and whose sums fit beside what the cache's own types need */
-    VECTORS = REGISTERS / 8, /* for each of these queries */
+    PANEL = 64,              /* A panel covers this many positions or dimensions. */
+    QUERIES = 6,             /* The float accumulators of this many queries fit in registers. */
+    FEW_QUERIES = 4,         /* This many fit if registers are also needed to decode the cache's type. */
+    VECTORS = REGISTERS / 8, /* Each query has this many accumulator vectors. */
     STRIP = VECTORS * LANES,
-    AHEAD_BYTES = 4096,      /* so far ahead keys are fetched */
-    PADDING = 4 * PANEL,     /* cells behind the last one, for whole panels and for fetching ahead */
+    AHEAD_BYTES = 4096,      /* Keys are prefetched this far ahead. */
+    PADDING = 4 * PANEL,     /* These extra cells at the end allow whole panels and prefetching. */
 };
 
-#define APART static __attribute__((noinline)) /* its loops get all the registers */
+#define APART static __attribute__((noinline)) /* Without inlining, a function's loops can use all registers. */
 #define EACH(i, count) UNROLL for (int i = 0; i < (count); i++)
 
 typedef int8_t lane_bytes __attribute__((vector_size(LANES)));
 typedef uint64_t longs __attribute__((vector_size(4 * LANES)));
 
-/* A block of a query, rounded to bytes. `start` takes back what BYTE_BIAS adds to its sum. */
+/* One block of a query, quantised to 8 bits. `start` cancels the offset that BYTE_BIAS adds to its dot product. */
 typedef struct { int8_t bytes[Q8_VALUES]; float scale; int32_t start; } QueryBlock;
 
 /* A block of STRIP keys. A lane has four bytes of one key. */
 typedef struct { words fours[Q8_VALUES / 4][VECTORS]; uint16_t scales[VECTORS][LANES]; } KeyBlock;
 
-/* The softmax of one query, which sees the task's cells [begin, end). The lanes are joined after the last panel. */
+/* The softmax state of one query, which attends to the task's cells [begin, end). The lanes are reduced after the last
+ * panel. */
 typedef struct { floats tops; longs sums; float top, sink; int64_t begin, end; } Softmax;
 
 typedef struct {
     int64_t queries, cells;
     Softmax *softmax;
-    float *vectors;    /* the queries, and later the results */
+    float *vectors;    /* This holds the queries, and later the results. */
     float *scores;
-    void *strip;       /* the keys or values in work */
-    const char **rows; /* each cell's key, and later its value */
+    void *strip;       /* This holds the keys or values being processed. */
+    const char **rows; /* These point to each cell's key, and later to its value. */
 } Task;
 
 EXPORT int64_t attention_scratch(int64_t queries, int64_t cells, int64_t width) {
@@ -63,7 +64,7 @@ INLINE float *at(const Task *task, float *panels, int64_t query, uint64_t column
     return panels + (column / PANEL * task->queries + query) * PANEL + column % PANEL;
 }
 
-/* Point the task's rows at one head of a cache. Beyond the last cell, that one repeats. */
+/* Point the task's rows at one KV head of a cache. The padding rows repeat the last cell. */
 static void locate(const Task *task, const Tensor *cache, int64_t head, const int32_t *cells) {
     const char *data = row_at(cache, 0, head, 0), **rows = task->rows;
     int64_t count = task->cells;
@@ -73,7 +74,7 @@ static void locate(const Task *task, const Tensor *cache, int64_t head, const in
     for (int64_t j = 0; j < PADDING; j++) rows[count + j] = last;
 }
 
-/* ---- Products of floats ---- */
+/* ---- Float matrix multiplication ---- */
 
 INLINE void accumulate_rows(float *c, const float *a, const floats *b, int64_t depth, int fresh, int n) {
     floats sums[QUERIES][VECTORS];
@@ -85,7 +86,8 @@ INLINE void accumulate_rows(float *c, const float *a, const floats *b, int64_t d
     EACH(r, n) EACH(v, VECTORS) STORE(c + r * PANEL + v * LANES, sums[r][v]);
 }
 
-/* c[:rows, :STRIP] += a[:rows, :depth] @ b[:depth, :STRIP] in order, with a depth in fours. A `fresh` c counts as 0. */
+/* Compute c[:rows, :STRIP] += a[:rows, :depth] @ b[:depth, :STRIP], summing in order. `depth` is a multiple of four. If
+ * `fresh` is set, c starts from 0. */
 APART void accumulate(float *c, const float *a, const floats *b, int64_t depth, int fresh, int64_t rows) {
     for (int64_t n; rows > 0; rows -= n, c += n * PANEL, a += n * PANEL) {
         n = rows == QUERIES || rows > 2 * FEW_QUERIES ? QUERIES : smaller(rows, FEW_QUERIES);
@@ -113,7 +115,7 @@ static void read_query(const Task *task, int type, int64_t i, const float *query
     }
 }
 
-/* The scores of STRIP keys in F16, from cell `first` on. Those `ahead` cells later are fetched. */
+/* Compute the scores of STRIP F16 keys, starting at cell `first`, and prefetch the keys `ahead` cells later. */
 APART void score_halves(const Task *task, int64_t first, int64_t width, int64_t ahead) {
     floats *strip = task->strip; /* [dimension, position] */
     NO_UNROLL for (int v = 0; v < VECTORS; v++) {
@@ -138,7 +140,8 @@ INLINE void read_key_block(const char **rows, int64_t offset, int64_t ahead, Key
         const char *blocks[LANES];
         EACH(i, LANES) blocks[i] = rows[i] + offset;
         EACH(i, LANES) __builtin_prefetch(rows[ahead + i] + offset);
-        EACH(i, LANES) *(volatile uint16_t *)&keys->scales[v][i] = LOAD(uint16_t, blocks[i]); /* no shuffles */
+        /* `volatile` stops the compiler from using shuffles. */
+        EACH(i, LANES) *(volatile uint16_t *)&keys->scales[v][i] = LOAD(uint16_t, blocks[i]);
         EACH(half, 2) {
             words fours[4];
             four_columns(blocks, 2 + 16 * half, fours);
@@ -147,7 +150,7 @@ INLINE void read_key_block(const char **rows, int64_t offset, int64_t ahead, Key
     }
 }
 
-/* Add what one block gives to the scores of `n` queries. */
+/* Add one block's contribution to the scores of `n` queries. */
 INLINE void score_block(float *scores, const QueryBlock *queries, const KeyBlock *keys, int fresh, int n) {
     const Summing summing = summing_for(8, Q8_VALUES);
     const int dots = dots_in(summing);
@@ -168,7 +171,7 @@ INLINE void score_block(float *scores, const QueryBlock *queries, const KeyBlock
     }
 }
 
-/* As `score_halves`, for keys in Q8_0. */
+/* Compute scores like `score_halves`, but for Q8_0 keys. */
 APART void score_bytes(const Task *task, int64_t first, int64_t width, int64_t ahead) {
     const QueryBlock *queries = (const QueryBlock *)task->vectors;
     KeyBlock *keys = task->strip;
@@ -186,7 +189,7 @@ APART void score_bytes(const Task *task, int64_t first, int64_t width, int64_t a
 
 /* ---- Softmax: `softmax_weights`, a panel at a time ---- */
 
-/* Cap the scores of the panel at `first`, hide those that a query does not see, and note the highest. */
+/* Apply soft-capping and the attention mask to the scores of the panel at `first`, and track their maximum. */
 APART void finish_scores(const Task *task, int64_t first, float cap) {
     float *own = at(task, task->scores, 0, first);
     for (Softmax *softmax = task->softmax, *end = softmax + task->queries; softmax < end; softmax++, own += PANEL) {
@@ -201,7 +204,7 @@ APART void finish_scores(const Task *task, int64_t first, float cap) {
     }
 }
 
-/* `exponential` of four vectors that are not above 0. They go in step, so that no operation waits for the last one. */
+/* Apply `exponential` to four vectors of non-positive values. They are interleaved to hide instruction latency. */
 INLINE void exponentials(floats x[4]) {
     static const float terms[] = {1.f / 120, 1.f / 24, 1.f / 6, 0.5f, 1, 1};
     floats rest[4], series[4], power[4];
@@ -217,7 +220,7 @@ INLINE void exponentials(floats x[4]) {
     EACH(v, 4) x[v] = series[v] * power[v];
 }
 
-/* Replace the scores of the panel at `first` by their weights, and add these up. */
+/* Replace the scores of the panel at `first` by unnormalised softmax weights, and accumulate their sum. */
 APART void weigh(const Task *task, int64_t first) {
     float *own = at(task, task->scores, 0, first);
     int64_t queries = task->queries;
@@ -237,7 +240,7 @@ APART void weigh(const Task *task, int64_t first) {
         }
 }
 
-/* The factor that makes the sum of a query's weights 1. */
+/* Return the factor that normalises a query's softmax weights. */
 INLINE float factor_of(const Softmax *softmax) {
     float sunk = exponential(softmax->sink - softmax->top);
     int64_t sum = sunk > 0 ? (int32_t)(sunk * 0x1p30f) : 0;
@@ -247,7 +250,8 @@ INLINE float factor_of(const Softmax *softmax) {
 
 /* ---- Values ---- */
 
-/* `count` vectors of the value in `rows[0]`, from dimension `d` on and within one block. Fetches a panel ahead. */
+/* Load `count` vectors of the value in `rows[0]`, starting at dimension `d` and within one block. Prefetch one panel
+ * ahead. */
 INLINE void read_value(int type, const char **rows, uint64_t d, int count, floats *out) {
     uint64_t offset = type == F16 ? 2 * d : d / Q8_VALUES * Q8_BYTES;
     const char *block = rows[0] + offset;
@@ -261,10 +265,10 @@ INLINE void read_value(int type, const char **rows, uint64_t d, int count, float
         }
 }
 
-/* Many queries share the work of making floats of the values. */
+/* Accumulate the values for many queries, converting them to floats only once. */
 INLINE void add_for_many(const Task *task, int type, int64_t first, int64_t count, int64_t width) {
     const char **rows = task->rows + first;
-    floats *strip = task->strip; /* [position, dimension]; beyond the width, the last dimensions repeat */
+    floats *strip = task->strip; /* The layout is [position, dimension], padded by repeating the last dimensions. */
     for (int64_t d = 0; d < width; d += STRIP) {
         UNROLL_TWICE for (int64_t j = 0; j < count; j++)
             EACH(part, STRIP / 16) {
@@ -275,7 +279,8 @@ INLINE void add_for_many(const Task *task, int type, int64_t first, int64_t coun
     }
 }
 
-/* The `n` queries of an answer take them straight from the cache, a block or half a block at a time. */
+/* Accumulate the values for the `n` queries of a decode step directly from the cache, a block or half a block at a
+ * time. */
 INLINE void add_for_few(const Task *task, int type, int64_t first, int64_t count, int64_t width, int n) {
     const int vectors = (n * Q8_VALUES / LANES <= REGISTERS / 2 ? Q8_VALUES : Q8_VALUES / 2) / LANES;
     const char **rows = task->rows + first;

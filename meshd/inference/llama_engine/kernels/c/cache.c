@@ -1,4 +1,4 @@
-/* How keys and values get into a cache in Q8_0. The library's own rounding differs between x86 and ARM. */
+/* Kernels that write keys and values to a Q8_0 KV cache. llama.cpp's own rounding differs between x86 and ARM. */
 #include "kernels.h"
 
 INLINE void butterflies(float *restrict a, float *restrict b, int n) {
@@ -9,8 +9,8 @@ INLINE void butterflies(float *restrict a, float *restrict b, int n) {
     }
 }
 
-/* The product of each row with the orthonormal Hadamard matrix, whose width is a power of two and at least 8. It
- * spreads a large value over the whole row, so that the others in its block keep their precision. */
+/* Multiply each row by the orthonormal Hadamard matrix, whose width is a power of two and at least 8. This spreads an
+ * outlier over the whole row, so that the other values in its quantisation block keep their precision. */
 KERNEL(hadamard) {
     const Tensor *node = call->node;
     int64_t width = node->ne[0];
@@ -32,15 +32,16 @@ KERNEL(hadamard) {
     }
 }
 
-/* The float16 nearest to a number that is not negative, the even one of two. NaN becomes infinity. */
+/* Round a non-negative number to the nearest float16, with ties to even. NaN becomes infinity. */
 INLINE uint16_t to_half(float x) {
     if (!(x < 65520)) return 0x7c00;
-    if (x < 0x1p-14f) return (uint16_t)bits_of(x + 0.5f); /* that sum's last bit is a subnormal float16's */
+    /* Adding 0.5 rounds x to the precision of a subnormal float16. */
+    if (x < 0x1p-14f) return (uint16_t)bits_of(x + 0.5f);
     uint32_t bits = bits_of(x) - (112u << 23);
     return (uint16_t)((bits + 0xfff + (bits >> 13 & 1)) >> 13);
 }
 
-/* node[head, cells[row]] = rows[head, row], rounded. A cell that the cache does not have is left out. */
+/* Quantise rows[head, row] and store it in node[head, cells[row]]. Out-of-range cells are skipped. */
 KERNEL(store_rows) {
     const Tensor *node = call->node, *rows = node->src[0], *cells = node->src[1];
     FOR_SHARE(i, rows->ne[1] * rows->ne[2]) {

@@ -1,17 +1,18 @@
-/* Dot products of bytes, for each processor. They are exact, so how they are summed does not show in a result.
+/* 8-bit dot products for each CPU type. They are exact, so the summation order does not affect results.
  *
- * summing_for(bits, part)              how to sum codes of so many bits, of which a `part` shares a scale. Codes of
- *                                      fewer than 8 bits are unsigned. Those of 8 are signed, plus BYTE_BIAS
- * SUMMINGS(X)                          X of all that this can return
+ * summing_for(bits, part)              returns the accumulation strategy for codes of `bits` bits, where `part` codes
+ *                                      share a scale. Codes of fewer than 8 bits are unsigned. 8-bit codes are signed
+ *                                      and offset by BYTE_BIAS
+ * SUMMINGS(X)                          applies X to every strategy that `summing_for` can return
  * dot(part, codes, x, k, summing)      adds each lane's four codes times the inputs x[4k : 4k + 4] to a partial sum
- * scale_in(pairs, high, summing)       each lane's low or `high` int16, as `add_part` wants a scale
- * add_part(sum, part, scale, summing)  sum + part * scale
+ * scale_in(pairs, high, summing)       returns each lane's low or `high` int16 as a scale for `add_part`
+ * add_part(sum, part, scale, summing)  returns sum + part * scale
  * add_pairs(sum, pairs, x)             adds each lane's two int16 times x[0 : 2]
  */
 #pragma once
 #include "vectors.h"
 
-/* The number of `dot`s that a partial sum takes, plus a processor's own flag. */
+/* An accumulation strategy: the number of `dot` calls per partial sum, plus a CPU-specific flag. */
 typedef int Summing;
 enum { OWN_FLAG = 16 };
 
@@ -27,7 +28,7 @@ INLINE ints short_in(words pairs, int high) { return (ints)(high ? pairs : pairs
 #define VNNI(name, sum, a, b) (ints)_mm256_##name##_avx_epi32((__m256i)(sum), (__m256i)(a), (__m256i)(b))
 #endif
 
-/* A partial sum that fits into 16 bits is scaled and added in one step, and not in three. */
+/* A partial sum that fits in 16 bits is scaled and added in one step instead of three. */
 enum { BYTE_BIAS = 128, FITS_16_BITS = OWN_FLAG };
 #define SUMMINGS(X) X(8) X(4) X(4 + FITS_16_BITS)
 
@@ -65,11 +66,11 @@ INLINE Summing summing_for(int bits, int part) {
 }
 INLINE ints dot(ints part, words codes, const int8_t *x, int k, Summing summing) {
     ints weights = (ints)codes, four = four_bytes(x + 4 * k);
-    if (summing & SIGNED_CODES) { /* the instruction wants unsigned weights, so their signs go to the inputs */
+    if (summing & SIGNED_CODES) { /* The instruction needs unsigned weights, so move their signs to the inputs. */
         four = with_signs(four, codes);
         weights = magnitudes(codes);
     }
-    /* Opaque, or the compiler reorders the sums, and runs out of registers. */
+    /* Without OPAQUE, the compiler reorders the sums and runs out of registers. */
     return OPAQUE(X86(add_epi16, part, X86(maddubs_epi16, weights, four)));
 }
 INLINE ints scale_in(words pairs, int high, UNUSED Summing summing) {

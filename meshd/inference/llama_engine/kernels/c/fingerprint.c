@@ -1,13 +1,13 @@
-/* Runs every kernel on made-up inputs of odd shapes, and hashes the results. All builds must give the hash of the
- * scalar one. */
+/* This self-test runs every kernel on synthetic inputs of irregular shapes, and hashes the results. Every build must
+ * produce the same hash as the scalar build. */
 #include "formats/format.h"
 
-#define RARELY_RUN __attribute__((cold, noinline)) /* so the compiler spends little time on it */
+#define RARELY_RUN __attribute__((cold, noinline)) /* Cold functions compile faster. */
 
 typedef struct { char *memory, *free; uint64_t random, hash; int threads; uint32_t *grid; } Trial;
 typedef void Kernel(Call *, int, int);
 
-/* Zeros. */
+/* Allocate zeroed memory. */
 RARELY_RUN static void *allocate(Trial *trial, int64_t size) {
     char *memory = trial->free;
     trial->free += round_up(size, 64);
@@ -20,7 +20,7 @@ static uint32_t random_below(Trial *trial, int64_t limit) {
     return (uint32_t)((trial->random >> 32) * (uint64_t)limit >> 32);
 }
 
-/* Random values between -4 and 4. */
+/* Create a tensor of random values between -4 and 4. */
 RARELY_RUN static Tensor *tensor(Trial *trial, int type, int64_t ne0, int64_t ne1, int64_t ne2) {
     int64_t size = type == F16 ? 2 : 4;
     Tensor *t = allocate(trial, sizeof *t);
@@ -55,7 +55,7 @@ RARELY_RUN static void try_product(Trial *trial, int type, int64_t rows, int64_t
     int64_t blocks = width / format.values * height * experts;
     uint8_t *plain = allocate(trial, blocks * format.size);
     for (int64_t i = 0; i < blocks * format.size; i++) plain[i] = (uint8_t)random_below(trial, 256);
-    /* keep the scales finite */
+    /* Keep the scales finite. */
     for (uint8_t *block = plain; block < plain + blocks * format.size; block += format.size) {
         block[format.head ? format.head_at + (format.head > 1) : format.size - 1] &= 0xbf;
         if (format.minimum_sign) block[format.head_at + 3] &= 0xbf;
@@ -78,7 +78,8 @@ RARELY_RUN static void try_product(Trial *trial, int type, int64_t rows, int64_t
     run(trial, multiply, node, packed, scratch);
 }
 
-/* One in Q8_0 has any bytes, as a peer's copy may, and scales between -1/32 and 1/32. */
+/* Create a random KV cache. A Q8_0 cache has arbitrary bytes, as one replicated from a peer may, and scales between
+ * -1/32 and 1/32. */
 RARELY_RUN static Tensor *cache(Trial *trial, int type, int64_t width, int64_t cells, int64_t heads) {
     Tensor *t = tensor(trial, F16, head_bytes(type, width) / 2, cells, heads);
     t->type = type, t->ne[0] = width;
@@ -117,7 +118,7 @@ RARELY_RUN static void try_storing(Trial *trial, int64_t rows, int64_t width) {
     node->src[0] = tensor(trial, F32, width, rows, 2);
     node->src[1] = tensor(trial, F32, rows, 1, 1);
     for (int32_t row = 0; row < rows; row++) ((int32_t *)node->src[1]->data)[row] = 2 * row + 1;
-    for (uint32_t i = 0; i < 2 * rows * width; i++) /* with scales from below float16's range to above it */
+    for (uint32_t i = 0; i < 2 * rows * width; i++) /* The scales extend beyond both ends of float16's range. */
         ((float *)node->src[0]->data)[i] *= from_bits((100 + i / Q8_VALUES * 7 % 52) << 23);
     run(trial, store_rows, node, NULL, NULL);
 }
@@ -126,13 +127,13 @@ RARELY_RUN static void try_on_rows(Trial *trial, Kernel *kernel, int64_t rows, i
     Tensor *node = tensor(trial, F32, results, rows, 1);
     node->src[0] = tensor(trial, F32, 83, rows, 1);
     Tensor *second = tensor(trial, F32, 83, rows, 1);
-    if (kernel == binary_mul) second->ne[0] = 1; /* one factor for each row */
+    if (kernel == binary_mul) second->ne[0] = 1; /* Use one factor per row. */
     node->src[1] = second;
     node->params[0].real = 9.5f, node->params[2].real = 1.7f, node->params[3].real = 3;
     run(trial, kernel, node, NULL, NULL);
 }
 
-/* What a kernel that rounds once must make of one value of each source. */
+/* Return the expected result, for one element of each source, of a kernel that rounds only once. */
 RARELY_RUN static float rounded_once(Kernel *kernel, float a, float b, float factor) {
     if (kernel == binary_add || kernel == add_id) return a + b;
     if (kernel == binary_sub) return a - b;
@@ -144,7 +145,8 @@ RARELY_RUN static float rounded_once(Kernel *kernel, float a, float b, float fac
     return a * factor;
 }
 
-/* IEEE 754 fixes these results, so they say nothing of meshd's arithmetic. Only a wrong one changes the hash. */
+/* Check a kernel whose results IEEE 754 fully specifies. They do not characterise meshd's arithmetic, so only a wrong
+ * result changes the hash. */
 RARELY_RUN static void try_rounding_once(Trial *trial, Kernel *kernel, int64_t rows) {
     int64_t width = 83;
     Tensor *node = tensor(trial, F32, width, rows, 1);
@@ -185,14 +187,14 @@ RARELY_RUN static void try_recurrent(Trial *trial, int64_t rows, int64_t n, int6
     node = tensor(trial, F32, n * heads, rows + n, 1);
     for (int i = 0; i < 5; i++) node->src[i] = tensor(trial, F32, i < 3 ? n : 1, heads, rows);
     node->src[5] = tensor(trial, F32, n, n, heads);
-    /* or the state grows beyond all bounds */
+    /* Make the state decay; otherwise it would grow without bound. */
     for (int64_t i = 0; i < heads * rows; i++) ((float *)node->src[3]->data)[i] -= 8;
     run(trial, gated_delta_net, node, NULL, NULL);
 }
 
 #define AFRESH(call) (trial->free = trial->memory, call)
 
-/* `COMMON_TYPES` of packed.py, by ggml's numbers. */
+/* These are the ggml IDs of `COMMON_TYPES` in packed.py. */
 static const int COMMON_TYPES[] = {12, 13, 14, 23, 8, 6, 2, 20, 39, 0, 1, 30};
 enum { COMMON_TYPE_COUNT = sizeof COMMON_TYPES / sizeof *COMMON_TYPES };
 
@@ -235,7 +237,8 @@ RARELY_RUN static void try_q8_kv(Trial *trial, int64_t rows) {
     AFRESH(try_storing(trial, rows, 128));
     AFRESH(try_attention(trial, Q8_0, rows, 1, 32, 0));
     AFRESH(try_attention(trial, Q8_0, (rows + 7) / 8, 2, 96, 5));
-    AFRESH(try_attention(trial, F16, 1, 1 + rows % 4, 96, 0)); /* the common suite has no heads of whole blocks */
+    /* In the common suite, no head size is a whole number of blocks. */
+    AFRESH(try_attention(trial, F16, 1, 1 + rows % 4, 96, 0));
 }
 
 EXPORT uint64_t fingerprint(int suite, int64_t rows, int threads, char memory[FINGERPRINT_BYTES]) {

@@ -1,7 +1,7 @@
-/* What a compiler or a system expects of the C library, which the kernels are built without. */
+/* The kernels are built without a C library. This file defines the symbols that compilers and loaders still require. */
 #include "kernels.h"
 
-EXPORT const char source_mark[] = SOURCE_MARK; /* see build.py */
+EXPORT const char source_mark[] = SOURCE_MARK; /* See build.py. */
 
 void *memset(void *to, int byte, size_t size) {
     for (size_t i = 0; i < size; i++) ((char *)to)[i] = (char)byte;

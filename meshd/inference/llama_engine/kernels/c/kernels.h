@@ -1,10 +1,11 @@
-/* What all kernels share: how they are called, and the few functions that a C library would round in its own way.
+/* Definitions shared by all kernels: the calling convention, and the maths functions whose rounding would otherwise
+ * depend on the C library.
  *
- * A result's bits depend on its inputs alone: not on the other rows of a batch, the threads, the processor or the
- * operating system. Sums of integers are exact in any order. Every float operation is written out, and the compiler may
- * not reorder or fuse any (-ffp-contract=off). No C library is used.
+ * Results are bit-reproducible. They depend only on the inputs, not on the other rows of a batch, the thread count, the
+ * CPU or the operating system. Integer sums are exact in any order. Every float operation is explicit, and the compiler
+ * may not reorder or fuse any (-ffp-contract=off). No C library is used.
  *
- * The kernels trust the shapes of their tensors. operators.py checks them before a call is made.
+ * The kernels do not validate tensor shapes; operators.py does so before it creates a call.
  */
 #pragma once
 #include <stddef.h>
@@ -16,18 +17,18 @@
 #define EXPORT __attribute__((visibility("default")))
 #endif
 
-/* An INLINE function is pasted into its caller. Its constant arguments then remove the branches that depend on them. */
+/* INLINE forces inlining, so that branches on constant arguments are removed at compile time. */
 #ifdef __clang__
 #define INLINE static inline __attribute__((always_inline))
-#else /* GCC, which only the tests use, cannot promise that for a call through a pointer */
+#else /* GCC, which only the tests use, cannot force inlining of a call through a pointer. */
 #define INLINE static inline
 #endif
 #define UNUSED __attribute__((unused))
-/* Before a loop: write it out, so that its arrays become registers. */
+/* UNROLL unrolls the next loop, so that the arrays it indexes can live in registers. */
 #define UNROLL _Pragma("GCC unroll 16")
 #define UNROLL_TWICE _Pragma("GCC unroll 2")
 #define NO_UNROLL _Pragma("GCC unroll 1")
-/* Before a loop whose rounds are independent, even if its output is its input: use vectors. */
+/* ELEMENTWISE vectorises the next loop. Its iterations must be independent, even if it operates in place. */
 #ifdef __clang__
 #define ELEMENTWISE _Pragma("clang loop vectorize(assume_safety) interleave_count(2)")
 #else
@@ -40,11 +41,11 @@ INLINE int64_t round_up(int64_t n, int64_t unit) { return (n + unit - 1) / unit 
 
 /* ---- Calls ---- */
 
-/* ggml's numbers for the types of inputs and caches. Those of weights are in formats/. */
+/* These are ggml's type IDs for activations and KV caches. The IDs of weight types are in formats/. */
 enum { F32 = 0, F16 = 1, Q8_0 = 8 };
 
-/* A node of ggml's graph: `GgmlTensor` in ggml.py. `ne` is the shape from the innermost dimension on, `nb` the strides
- * in bytes. */
+/* A ggml graph node, mirrored by `GgmlTensor` in ggml.py. `ne` is the shape, innermost dimension first, and `nb` holds
+ * the strides in bytes. */
 typedef struct Tensor {
     int32_t type;
     void *buffer;
@@ -59,21 +60,21 @@ typedef struct Tensor {
     char padding[8];
 } Tensor;
 
-/* One call of a kernel: `KernelCall` in native.py. To ggml it is the node `shell`, a custom operator that all its
- * threads run. */
+/* One kernel invocation, mirrored by `KernelCall` in native.py. ggml sees only `shell`, a custom operator that runs on
+ * all its threads. */
 typedef struct {
     Tensor shell;
-    const Tensor *node;  /* what to compute, and where to put it */
-    const void *operand; /* what the kernel needs beside the node's sources */
+    const Tensor *node;  /* This node describes the operation and receives the result. */
+    const void *operand; /* The kernel reads this in addition to the node's sources. */
     void *scratch;
-    int64_t most_threads; /* for which the scratch has room; further ones leave at once */
-    int64_t taken;        /* see `take` */
-    const uint32_t *grid; /* of a product's weights, if their type has one */
+    int64_t most_threads; /* The scratch buffer is sized for this many threads; extra threads return immediately. */
+    int64_t taken;        /* `take` uses this counter to hand out tasks. */
+    const uint32_t *grid; /* This points to the weights' codebook, if their quantisation type has one. */
 } Call;
 
 #define KERNEL(name) EXPORT void name(Call *call, int thread, int threads)
 
-/* The number of the next of `count` tasks that no thread has taken, or -1. The last thread to hear -1 rewinds the
+/* Claim the next of `count` tasks and return its index, or -1 if none is left. The last thread to receive -1 resets the
  * counter. */
 INLINE int64_t take(Call *call, int64_t count, int threads) {
     int64_t task = __atomic_fetch_add(&call->taken, 1, __ATOMIC_RELAXED);
@@ -81,7 +82,7 @@ INLINE int64_t take(Call *call, int64_t count, int threads) {
     return task < count ? task : -1;
 }
 
-/* A loop over this thread's equal share of range(count). */
+/* Split range(count) evenly among the threads, and loop over this thread's slice. */
 #define FOR_SHARE(i, count) \
     for (int64_t i = (count) * thread / threads, i##_end = (count) * (thread + 1) / threads; i < i##_end; i++)
 
@@ -97,29 +98,31 @@ INLINE void *row_of(const Tensor *t, int64_t row) {
     return row_at(t, row % t->ne[1], row / t->ne[1] % t->ne[2], row / t->ne[1] / t->ne[2]);
 }
 
-/* ---- Products: products.c, or scalar_products.c ---- */
+/* ---- Matrix multiplication: products.c, or scalar_products.c ---- */
 
 enum { PACKED_ROWS = 32, MOST_EXPERTS = 1024 };
 
-/* Copy `count` rows of a GGUF tensor, beginning with row `first`, into the order in which `multiply` reads them. The
- * tensor has matrices of `height` rows. In `packed`, which begins as zeros, each takes round_up(height, PACKED_ROWS)
- * rows. Each row must come once, after those before it. */
+/* Repack `count` rows of a GGUF tensor, starting at row `first`, into the layout that `multiply` reads. Each matrix of
+ * the tensor has `height` rows, and takes round_up(height, PACKED_ROWS) rows in `packed`, which must be
+ * zero-initialised. Rows must be packed exactly once and in order. */
 EXPORT void pack(int type, int64_t width, int64_t height, const uint8_t *rows, int64_t first, int64_t count,
                  uint8_t *packed);
-/* The scratch that a product of `rows` inputs needs. With experts, each token counts once for each expert that it
- * uses. */
+/* Return the scratch size needed to multiply `rows` input rows. In an MoE layer, a token counts once for each expert
+ * that it uses. */
 EXPORT int64_t product_scratch(int type, int64_t width, int64_t rows, int64_t threads);
-/* A product is two calls with one scratch. The operand of the second is the packed weights. */
+/* A matrix multiplication is two calls that share a scratch buffer. `multiply` takes the packed weights as its
+ * operand. */
 KERNEL(quantize);
 KERNEL(multiply);
 
-/* The input of a product's row. With experts (`src[2]` lists them), the rows are each token's experts in turn. */
+/* Return the input vector for an output row. In an MoE layer (`src[2]` holds the expert IDs), rows are ordered by token
+ * and then by the token's experts. */
 INLINE const float *input_of(const Tensor *node, int64_t row) {
     const Tensor *inputs = node->src[1], *ids = node->src[2];
     return ids ? row_at(inputs, row % ids->ne[0] % inputs->ne[1], row / ids->ne[0], 0) : row_of(inputs, row);
 }
 
-/* Which matrix multiplies that row, or -1 if the model names one that it does not have. Such a row's result is NaN. */
+/* Return the index of the expert matrix for a row, or -1 if the ID is out of range. Such a row's result is NaN. */
 INLINE int expert_of(const Tensor *node, int64_t row) {
     const Tensor *ids = node->src[2];
     int32_t expert = ids ? ((const int32_t *)row_at(ids, row / ids->ne[0], 0, 0))[row % ids->ne[0]] : 0;
@@ -128,28 +131,28 @@ INLINE int expert_of(const Tensor *node, int64_t row) {
 
 /* ---- Attention: attention.c, or scalar_attention.c ---- */
 
-/* The operand of `attend`: `AttentionPlan` in attention.py. A *query* is one head of one row. The queries of a head of
- * the cache are numbered row by row. */
+/* The operand of `attend`, mirrored by `AttentionPlan` in attention.py. A *query* is one attention head of one row. The
+ * queries that share a KV head are numbered row by row. */
 typedef struct {
-    const int32_t *cells;       /* of the cache, in the order of their positions */
-    const int32_t (*sees)[2];   /* for each row, the part [begin, end) of `cells` that it attends to */
-    const int32_t (*tasks)[2];  /* queries [begin, end) that are computed together; they belong to one session */
+    const int32_t *cells;       /* The KV cache cells are listed in position order. */
+    const int32_t (*sees)[2];   /* Each row attends to the range [begin, end) of `cells`. */
+    const int32_t (*tasks)[2];  /* Each task computes the queries [begin, end), all from one session. */
     int64_t task_count;
-    char *scratch;              /* `scratch_size` bytes for each thread */
+    char *scratch;              /* Each thread has `scratch_size` bytes. */
     int64_t scratch_size;
 } AttentionPlan;
 
-/* The scratch of one thread, for tasks of so many queries and cells. `width` is that of a key or a value, whichever is
- * larger. */
+/* Return the per-thread scratch size for tasks with this many queries and cells. `width` is the larger of the key and
+ * value head dimensions. */
 EXPORT int64_t attention_scratch(int64_t queries, int64_t cells, int64_t width);
 KERNEL(attend);
 
-/* ---- A cache in Q8_0: cache.c ---- */
+/* ---- Q8_0 KV cache: cache.c ---- */
 
 /* A block is a float16 scale, and a signed byte for each value. */
 enum { Q8_VALUES = 32, Q8_BYTES = 34 };
 
-/* The size of a key or a value in F16 or Q8_0. */
+/* Return the size in bytes of one head's key or value in F16 or Q8_0. */
 INLINE int64_t head_bytes(int type, int64_t width) { return type == F16 ? 2 * width : width / Q8_VALUES * Q8_BYTES; }
 
 KERNEL(hadamard);
@@ -157,8 +160,8 @@ KERNEL(store_rows);
 
 /* ---- The small operators: operators.c ---- */
 
-/* The operand of `rope_angles` has one of these for each pair of values. `axis` says which of a token's positions turns
- * it. */
+/* The RoPE frequency of one pair of dimensions; `rope_angles` takes an array of these as its operand. `axis` selects
+ * which of a token's position coordinates rotates the pair. */
 typedef struct { double turns; float magnitude; int32_t axis; } Frequency;
 
 KERNEL(rms_norm); KERNEL(norm); KERNEL(l2_norm); KERNEL(scale_by); KERNEL(sum_rows); KERNEL(soft_max); KERNEL(argsort);
@@ -167,11 +170,11 @@ KERNEL(unary_sqr); KERNEL(unary_sqrt); KERNEL(unary_sigmoid); KERNEL(unary_silu)
 KERNEL(unary_softplus); KERNEL(unary_tanh); KERNEL(unary_exp); KERNEL(reglu); KERNEL(swiglu); KERNEL(geglu);
 KERNEL(swiglu_oai); KERNEL(rope_angles); KERNEL(rope); KERNEL(ssm_conv); KERNEL(gated_delta_net);
 
-/* ---- The check of a build: fingerprint.c ---- */
+/* ---- Build verification: fingerprint.c ---- */
 
 enum { FINGERPRINT_BYTES = 4 << 20, FINGERPRINT_ROWS = 70 };
 
-/* The suites of trials: `Suite` in native.py. */
+/* The self-test suites, mirrored by `Suite` in native.py. */
 enum {
     SUITE_COMMON,
     SUITE_FURTHER_WEIGHTS,
@@ -179,7 +182,8 @@ enum {
     SUITES,
 };
 
-/* A hash of what a suite's kernels make of made-up inputs, with up to FINGERPRINT_ROWS rows. The threads take turns. */
+/* Run a suite's kernels on synthetic inputs of up to FINGERPRINT_ROWS rows, and return a hash of the outputs. The
+ * threads are simulated sequentially. */
 EXPORT uint64_t fingerprint(int suite, int64_t rows, int threads, char memory[FINGERPRINT_BYTES]);
 
 /* ---- Arithmetic ---- */
@@ -189,12 +193,12 @@ EXPORT uint64_t fingerprint(int suite, int64_t rows, int threads, char memory[FI
 /* Adding this to a float below 2^22 rounds it to the nearest integer, which is then in the low bits. */
 #define ROUNDER 0x1.8p23f
 
-/* a * b + c, rounded once. */
+/* Return a * b + c with a single rounding (fused multiply-add). */
 INLINE float fused(float a, float b, float c) { return __builtin_fmaf(a, b, c); }
 INLINE uint32_t bits_of(float x) { return (union { float real; uint32_t bits; }){.real = x}.bits; }
 INLINE float from_bits(uint32_t bits) { return (union { float real; uint32_t bits; }){.bits = bits}.real; }
 
-/* The float16 at any address. */
+/* Load a float16 from a possibly unaligned address. */
 INLINE float half_at(const void *address) {
     const uint8_t *bytes = address;
     uint32_t half = bytes[0] | (uint32_t)bytes[1] << 8, magnitude = (half & 0x7fff) << 13;
@@ -202,7 +206,8 @@ INLINE float half_at(const void *address) {
     return half >> 15 ? -value : value;
 }
 
-/* e^x with an error of 2e-7. Below e^-69 it is 0, because products with smaller numbers are slow. */
+/* Return e^x with an error of 2e-7. Results below e^-69 are flushed to 0, because multiplying smaller numbers is
+ * slow. */
 INLINE float exponential(float x) {
     float clamped = x < -69 ? -69 : x > 88 ? 88 : x;
     float rounded = fused(clamped, 1.44269504f, ROUNDER);
@@ -220,7 +225,8 @@ INLINE float exponential(float x) {
 
 INLINE float hyperbolic_tangent(float x) { return 1 - 2 / (exponential(2 * x) + 1); }
 
-/* An integer that sorts as the float does. A compiler may compare integers in any order, and so with vectors. */
+/* Map a float to an integer with the same sort order. The compiler may reorder integer comparisons, so it can vectorise
+ * them. */
 INLINE int32_t mirror_negative(int32_t bits) { return bits ^ (bits >> 31 & 0x7fffffff); }
 INLINE int32_t ordered(float x) { return mirror_negative((int32_t)bits_of(x)); }
 
@@ -230,9 +236,9 @@ INLINE float maximum(const float *x, int64_t n, float at_least) {
     return from_bits((uint32_t)mirror_negative(most));
 }
 
-/* Softmax without its last step: replace scores by weights, and return the factor that makes their sum 1. A `sink` is
- * one more score, which has no weight. The sum is taken in whole multiples of 2^-30, so scores of -INFINITY may stand
- * anywhere. */
+/* Replace scores by unnormalised softmax weights, and return the normalisation factor. `sink` is an attention sink: an
+ * extra score that only adds to the denominator. The sum uses fixed point with a unit of 2^-30, so it does not depend
+ * on where masked (-INFINITY) scores are. */
 INLINE float softmax_weights(float *scores, int64_t n, float sink) {
     float top = maximum(scores, n, sink);
     top = top == -INFINITY ? 0 : top;
@@ -245,7 +251,7 @@ INLINE float softmax_weights(float *scores, int64_t n, float sink) {
     return sum ? 0x1p30f / (float)sum : 0;
 }
 
-/* Round `n` inputs to 8 bits, and return their scale. What is not finite makes the scale so. */
+/* Quantise `n` inputs to 8 bits, and return their scale. A non-finite input gives a non-finite scale. */
 INLINE float round_to_bytes(const float *x, int n, int8_t *restrict bytes) {
     uint32_t most = 0;
     for (int i = 0; i < n; i++) {

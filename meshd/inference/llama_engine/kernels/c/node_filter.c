@@ -1,16 +1,17 @@
-/* llama.cpp's evaluation callback for a GPU, which passes only a few nodes on to Python. See node_filter.py. */
+/* llama.cpp's evaluation callback for GPUs. It forwards only a few graph nodes to Python; see node_filter.py. */
 #include <stdbool.h>
 
 #include "kernels.h"
 
-enum { SHOWN = 1 << 29 }; /* a flag of ours, which stays while the library uses the node's graph again */
+/* This flag marks a node as already forwarded. It persists while llama.cpp reuses the graph. */
+enum { SHOWN = 1 << 29 };
 
-/* `NodeFilter` in node_filter.py. */
+/* This struct is mirrored by `NodeFilter` in node_filter.py. */
 typedef struct {
     bool (*see)(Tensor *node, bool ask, void *unused);
-    const char *names;         /* one behind the other, up to an empty one */
-    int32_t rotation, scaling; /* ggml's numbers of these operators, or -1 */
-    const Tensor *positions;   /* of the latest rotation in this pass */
+    const char *names;         /* The NUL-terminated names are concatenated; an empty name ends the list. */
+    int32_t rotation, scaling; /* These are ggml's IDs of the RoPE and scale operators, or -1. */
+    const Tensor *positions;   /* The latest RoPE node in this forward pass used these positions. */
 } NodeFilter;
 
 static bool is_among(const char *name, const char *names) {

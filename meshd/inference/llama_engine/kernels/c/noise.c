@@ -1,4 +1,5 @@
-/* The one loop of drawing a token that hashes every id. `reaching` in worker/decoding/noise.py defines it. */
+/* The sampling loop that hashes every token ID. `reaching` in worker/decoding/noise.py is the reference
+ * implementation. */
 #include "kernels.h"
 
 EXPORT void noise_reaching(uint64_t key, int64_t size, uint64_t least, uint8_t *reaches) {

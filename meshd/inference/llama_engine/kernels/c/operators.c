@@ -1,14 +1,14 @@
-/* The small operators that round, which each build of llama.cpp may do in its own way. Each computes what ggml's of
- * that name does.
+/* Deterministic versions of the small operators whose rounding may differ between llama.cpp builds. Each implements the
+ * ggml operator of the same name.
  *
- * They are plain loops, and so their own definition. The compiler uses vectors where that changes no bit. A result may
- * lie where its input does.
+ * They are plain loops, so they need no separate reference implementation. The compiler vectorises them where that
+ * gives identical results. An output may alias its input.
  */
 #include "kernels.h"
 
 /* ---- Sums ---- */
 
-/* A long sum is taken as 16 sums of every 16th term, which are then added in pairs. */
+/* A long sum uses 16 interleaved accumulators, which are then added pairwise. */
 typedef float Sums __attribute__((vector_size(64), aligned(4), may_alias));
 
 INLINE float total(const Sums *sums) {
@@ -42,7 +42,7 @@ static void scale(float *y, const float *x, int64_t n, float factor) {
 
 /* ---- Operators on rows ---- */
 
-/* Defines a kernel whose body turns the `n` values `x` of each row into that row `y` of the result. */
+/* Define a kernel whose body computes each output row `y` from the `n` values of the input row `x`. */
 #define ROW_KERNEL(name) \
     INLINE void name##_row(const Tensor *node, const float *x, int64_t n, float *y); \
     KERNEL(name) { \
@@ -74,9 +74,9 @@ ROW_KERNEL(soft_max) {
     scale(y, y, n, softmax_weights(y, n, -INFINITY));
 }
 
-/* The indices of a row's largest values, the largest first; for an ascending `argsort`, of the smallest. Of equal
- * values the first wins. A value's place is the number of those before it, which is quick enough for a row of
- * experts. */
+/* Write the indices of a row's largest values in descending order, or of its smallest for an ascending `argsort`. The
+ * sort is stable. It ranks a value by counting those that sort before it, which is fast enough for a row of expert
+ * scores. */
 INLINE void rank(const float *x, int64_t n, int descending, int32_t *indices, int64_t wanted) {
     for (int32_t i = 0; i < n; i++) {
         int32_t flip = descending ? 0 : -1, own = ordered(x[i]) ^ flip, place = 0;
@@ -90,7 +90,7 @@ ROW_KERNEL(top_k) { rank(x, n, 1, (int32_t *)y, node->ne[0]); }
 
 /* ---- Operators with two operands ---- */
 
-/* Defines a kernel for `left OPERATOR right`. In each dimension, `right` is repeated to the size of `left`. */
+/* Define a kernel for `left OPERATOR right`. `right` is broadcast to the shape of `left` by repetition. */
 #define BINARY(name, OPERATOR) \
     KERNEL(name) { \
         const Tensor *node = call->node, *left = node->src[0], *right = node->src[1]; \
@@ -119,7 +119,7 @@ BINARY(binary_sub, -)
 BINARY(binary_mul, *)
 BINARY(binary_div, /)
 
-/* Each row plus the bias of its expert. A row stays as it is if the model has no such expert. */
+/* Add its expert's bias to each row. A row whose expert ID is out of range is left unchanged. */
 KERNEL(add_id) {
     const Tensor *node = call->node, *biases = node->src[1], *ids = node->src[2];
     int64_t n = node->ne[0];
@@ -184,9 +184,9 @@ GATED(swiglu, silu_of(gate) * up)
 GATED(geglu, gelu_of(gate) * up)
 GATED(swiglu_oai, at_most(gate, limit) * sigmoid_of(alpha * at_most(gate, limit)) * (clamp(up, limit) + 1))
 
-/* ---- Rotary positions ---- */
+/* ---- Rotary position embeddings (RoPE) ---- */
 
-/* sin(2 pi turns), by its series around the nearest half turn. */
+/* Return sin(2 pi turns), using the Taylor series around the nearest half turn. */
 INLINE double sine(double turns) {
     double halves = (2 * turns + 0x1.8p52) - 0x1.8p52, wholes = (halves / 2 + 0x1.8p52) - 0x1.8p52;
     double x = (turns - halves / 2) * 6.283185307179586, series = 1;
@@ -194,7 +194,8 @@ INLINE double sine(double turns) {
     return halves == 2 * wholes ? x * series : -x * series;
 }
 
-/* Fills the scratch with each token's cosines, and then its sines. All layers with the same rotation share them. */
+/* Fill the scratch buffer with each token's cosines, followed by its sines. Layers with the same RoPE parameters share
+ * them. */
 KERNEL(rope_angles) {
     const Tensor *node = call->node;
     const Frequency *frequencies = call->operand;
@@ -210,7 +211,7 @@ KERNEL(rope_angles) {
     }
 }
 
-/* Pair i is x[i * step] and the value `apart` after it. */
+/* Rotate pairs of values. Pair i consists of x[i * step] and x[i * step + apart]. */
 INLINE void rotate(float *y, const float *x, const float *cosines, int64_t pairs, int64_t step, int64_t apart) {
     ELEMENTWISE for (int64_t i = 0; i < pairs; i++) {
         float first = x[i * step], second = x[i * step + apart], cos = cosines[i], sin = cosines[pairs + i];
@@ -234,7 +235,7 @@ KERNEL(rope) {
 
 /* ---- Recurrent layers ---- */
 
-/* For `count` channels from `first` on: each one's last `taps` inputs, times its weights. */
+/* Convolve the last `taps` inputs of each channel with its weights, for `count` channels starting at `first`. */
 INLINE void convolve(const Tensor *node, int64_t sequence, int64_t first, int64_t count, int64_t taps) {
     const Tensor inputs = *node->src[0], weights = *node->src[1];
     for (int64_t token = 0; token < node->ne[1]; token++) {
@@ -260,7 +261,7 @@ KERNEL(ssm_conv) {
     }
 }
 
-/* One token's step for one row of a head's state. Returns that row's output. */
+/* Advance one row of a head's state by one token, and return that row's output. */
 INLINE float delta_rule(float *row, const float *old, int64_t n, const float *query, const float *key, float value,
                         float decay, float beta) {
     float delta = (value - decay * dot(old, key, n)) * beta;
@@ -268,8 +269,8 @@ INLINE float delta_rule(float *row, const float *old, int64_t n, const float *qu
     return dot(row, query, n);
 }
 
-/* The gated delta rule (Yang, Kautz and Hatamizadeh, 2024). The result is all outputs, and then all new states. The
- * rows of a state do not depend on each other. So a band of them goes through all tokens while it is in the nearest
+/* Apply the gated delta rule (Yang, Kautz and Hatamizadeh, 2024). The result holds all outputs, followed by all new
+ * states. The rows of a state are independent, so a band of rows is run through all tokens while it is in the L1
  * cache. */
 KERNEL(gated_delta_net) {
     enum { BAND = 32, USUAL_WIDTH = 128 };
@@ -292,7 +293,7 @@ KERNEL(gated_delta_net) {
 #define STEP(n) \
     for (int64_t j = first; j < last; j++) \
         out[j] = delta_rule(state + j * (n), old + j * (n), n, query, key, value[j], decay, beta) * shrink
-            if (n == USUAL_WIDTH) STEP(USUAL_WIDTH); /* a row then stays in registers */
+            if (n == USUAL_WIDTH) STEP(USUAL_WIDTH); /* A constant width keeps the row in registers. */
             else STEP(n);
 #undef STEP
         }

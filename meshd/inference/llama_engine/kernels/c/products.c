@@ -1,16 +1,16 @@
-/* Matrix products, with or without experts: packing, and the division of the work. The inner loops are in spans.h.
- * scalar_products.c defines their arithmetic; these files give the same bits quickly. */
+/* Dense and MoE matrix multiplication: weight packing and work scheduling. The inner loops are in spans.h. The results
+ * match the reference in scalar_products.c bit for bit. */
 #include "formats/formats.h"
 #include "spans.h"
 
 enum {
-    BATCH = 192, /* of inputs that use one unpacked span */
-    ROUNDS = 4,  /* of tasks in a product; see `first_panel` */
+    BATCH = 192, /* An unpacked span of weights is reused for this many input rows. */
+    ROUNDS = 4,  /* Tasks are scheduled in this many rounds; see `first_panel`. */
 };
 
 /* ---- Weights ---- */
 
-/* Put a row's blocks into a `lane` of a tile. Packed weights are as large as in the file. */
+/* Copy a row's blocks into one `lane` of a tile. Packing does not change the size of the weights. */
 INLINE void pack_row(const Format *format, int64_t blocks, const uint8_t *from, int64_t lane, uint8_t *to) {
     int field = format->head == 1 ? 1 : 2, body_words = (format->size - format->head) / 4;
     NO_UNROLL for (int64_t block = 0; block < blocks; block++, from += format->size, to += format->size * PANEL) {
@@ -22,10 +22,10 @@ INLINE void pack_row(const Format *format, int64_t blocks, const uint8_t *from, 
     }
 }
 
-/* What each thread has for itself. */
+/* Per-thread working memory. */
 typedef struct { Span spans[TILES]; floats results[BATCH + 1][TILES]; } Workspace;
 
-/* The functions of which each type gets its own copy, with its format as a constant. */
+/* These functions are compiled once per weight type, with the format as a constant. */
 typedef struct {
     void (*pack_row)(int64_t blocks, const uint8_t *from, int64_t lane, uint8_t *to);
     void (*multiply_span)(const Packed *, const void *inputs, int64_t rows, Workspace *);
@@ -58,11 +58,12 @@ EXPORT void pack(int type, int64_t width, int64_t height, const uint8_t *rows, i
 
 /* ---- Inputs ---- */
 
-/* Rows are sorted by their expert, and a *run* is those of one expert. A row's `number` is the unsorted one. */
+/* Rows are sorted by expert, and a *run* is the range of rows of one expert. A row's `number` is its original index. */
 typedef struct { int32_t expert, begin, end; } Run;
 typedef struct { uint16_t number, has_expert; } SortedRow;
 
-/* The scratch has this, then span 0 of all inputs, span 1, and so on, and last each thread's workspace. */
+/* The header of the scratch buffer. It is followed by span 0 of all inputs, span 1, and so on, and finally by each
+ * thread's workspace. */
 typedef struct {
     int32_t run_count, padding[15];
     Run runs[MOST_EXPERTS];
@@ -77,7 +78,7 @@ EXPORT int64_t product_scratch(int type, int64_t width, int64_t rows, int64_t th
         + threads * (int64_t)sizeof(Workspace);
 }
 
-/* Find the place at which each expert's rows begin, and note the runs if there is a `routing`. */
+/* Compute the sorted index at which each expert's rows begin, and record the runs in `routing` unless it is NULL. */
 static void count_rows(const Tensor *node, uint16_t *places, Routing *routing) {
     int experts = (int)node->src[0]->ne[2];
     NO_UNROLL for (int expert = 0; expert < experts; expert++) places[expert] = 0;
@@ -93,8 +94,8 @@ static void count_rows(const Tensor *node, uint16_t *places, Routing *routing) {
     }
 }
 
-/* Every thread sorts the rows for itself, and rounds its share. A token's experts often have one input, which is then
- * rounded once and copied. */
+/* Quantise the inputs. Every thread sorts the rows independently and quantises its own slice. A token's experts often
+ * share one input, which is then quantised once and copied. */
 KERNEL(quantize) {
     const Tensor *node = call->node;
     const Format *format = format_of(node->src[0]->type);
@@ -124,9 +125,9 @@ KERNEL(quantize) {
     }
 }
 
-/* ---- Whole products ---- */
+/* ---- Complete matrix multiplications ---- */
 
-/* What all panels of a product share. */
+/* The state shared by all panels of a matrix multiplication. */
 typedef struct {
     const Specialised *type;
     const uint32_t *grid;
@@ -136,7 +137,7 @@ typedef struct {
     int64_t width, height, rows, input_size, span_size;
 } Product;
 
-/* The outputs of one panel, from `output` on, for `count` sorted rows from `place` on. */
+/* Compute one panel's outputs, starting at column `output`, for `count` sorted rows starting at `place`. */
 INLINE void multiply_panel(const Product *p, const uint8_t *panel, int64_t output, int64_t place, int64_t count,
                            Workspace *space) {
     const SortedRow *rows = p->routing->rows + place;
@@ -154,8 +155,9 @@ INLINE void multiply_panel(const Product *p, const uint8_t *panel, int64_t outpu
     }
 }
 
-/* Where a task begins. Memory is read fastest in long stretches, but only short tasks let the threads end together. So
- * each round divides half of what is left among the threads, and the last round all of it (guided scheduling). */
+/* Return the first panel of a task. Long sequential reads are fastest, but only short tasks let the threads finish
+ * together. Each round therefore divides half of the remaining work among the threads, and the last round divides all
+ * of it (guided scheduling). */
 INLINE int64_t first_panel(int64_t task, int64_t panels, int64_t threads) {
     int64_t round = smaller(task / threads, ROUNDS - 1), left = panels >> round;
     int64_t divided = round < ROUNDS - 1 ? left - left / 2 : left;

@@ -1,4 +1,4 @@
-/* The definition of attention: one number at a time. It takes the place of attention.c in the build `scalar`. */
+/* The scalar reference implementation of attention. It replaces attention.c in the `scalar` build. */
 #include "kernels.h"
 
 EXPORT int64_t attention_scratch(UNUSED int64_t queries, int64_t cells, UNUSED int64_t width) { return 4 * cells; }
@@ -9,7 +9,7 @@ static float half_score(const float *query, float scale, const uint16_t *key, in
     return score;
 }
 
-/* The query is rounded to bytes in the blocks of the key, so a block's sum is exact. */
+/* Return the score of a Q8_0 key. The query is quantised to 8 bits in the same blocks, so each block's sum is exact. */
 static float byte_score(const float *query, float scale, const int8_t *key, int64_t width) {
     float score = 0;
     for (int64_t d = 0; d < width; d += Q8_VALUES, key += Q8_BYTES) {
@@ -50,7 +50,7 @@ KERNEL(attend) {
             float sum = 0;
             for (int64_t j = 0; j < count; j++)
                 sum = fused(scores[j], value_at(v->type, row_at(v, cells[j], cache_head, 0), d), sum);
-            ((float *)row_of(node, i))[d] = fused(sum, factor, 0); /* adding 0 turns -0 into 0 */
+            ((float *)row_of(node, i))[d] = fused(sum, factor, 0); /* Adding 0 turns -0 into 0. */
         }
     }
 }

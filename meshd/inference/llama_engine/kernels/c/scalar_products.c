@@ -1,7 +1,7 @@
-/* The definition of products: one number at a time, on weights as they lie in a GGUF file.
+/* The scalar reference implementation of matrix multiplication, on weights in their GGUF layout.
  *
- * It takes the place of products.c in the build `scalar`, whose bits every other build must give. That build is far too
- * slow to serve a model.
+ * It replaces products.c in the `scalar` build, which every other build must match bit for bit. The scalar build is far
+ * too slow to serve a model.
  */
 #include "formats/formats.h"
 
@@ -10,8 +10,9 @@ static float scale_of(const Format *format, Block block, int i) {
     return d / (float)(1 << format->halvings);
 }
 
-/* `out` plus the product of a block. Inputs are rounded to bytes, 256 together for blocks of 256 and else 32. The sums
- * of weights that share a float scale are exact, and are added in order. */
+/* Return `out` plus the dot product of one block. Inputs are quantised to 8 bits, in groups of 256 for 256-weight
+ * blocks and otherwise of 32. Weights that share a float scale are summed exactly, and those sums are added in
+ * order. */
 static float add_block(const Format *format, Block block, const Weight *weights, const float *x, float out) {
     int rounded_together = format->values == SPAN ? SPAN : GROUP;
     int scaled_together = format->values == SPAN ? SPAN : format->part;
@@ -32,7 +33,8 @@ static float add_block(const Format *format, Block block, const Weight *weights,
     return out;
 }
 
-/* Inputs stay as they are. Each 32 products are summed in order, and so are those sums. */
+/* Return a dot product with float weights, without quantising the inputs. Each group of 32 terms is summed in order,
+ * and so are the group sums. */
 static float float_dot(const Format *format, Block block, const float *x, int64_t width) {
     float out = 0;
     for (int64_t at = 0; at < width; at += GROUP) {
@@ -59,7 +61,7 @@ EXPORT int64_t product_scratch(UNUSED int type, UNUSED int64_t width, UNUSED int
 
 KERNEL(quantize) { (void)call, (void)thread, (void)threads; }
 
-/* One `output` of all rows that use an `expert`. Its weights begin with `block`. */
+/* Compute column `output` for all rows routed to `expert`. The column's weights start at `block`. */
 static void multiply_rows(const Tensor *node, int expert, int64_t output, Block block) {
     const Format *format = format_of(node->src[0]->type);
     int64_t width = node->src[0]->ne[0], height = node->src[0]->ne[1];

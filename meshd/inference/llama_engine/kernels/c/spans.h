@@ -1,36 +1,37 @@
-/* The inner loops of products.c: a span of 256 weights of each row of a panel, times rows of inputs.
+/* The inner loops of products.c. They multiply a *span*, 256 weights from each row of a panel, by the input rows.
  *
- * LANES rows of weights form a *tile*, in which their bytes are interleaved so that one lane of a vector is one output.
- * No sum then crosses lanes, and the width of a vector does not show in the result. TILES tiles form a *panel*, in
- * which their blocks take turns. A span is unpacked into a form that all types share, and then multiplied by all rows
- * of inputs. The few rows of an answer and its guesses are multiplied while it is unpacked. */
+ * LANES weight rows form a *tile*, whose bytes are interleaved so that each SIMD lane computes one output. No sum
+ * crosses lanes, so the vector width does not affect the result. TILES tiles form a *panel*, in which their blocks are
+ * interleaved. A span is unpacked into a form common to all weight types, and then multiplied by all input rows. For
+ * the few rows of a decode step and its draft tokens, unpacking and multiplication are fused.
+ */
 #pragma once
 #include "formats/format.h"
 
 enum {
     TILES = 2,
     PANEL = TILES * LANES,
-    ROWS = REGISTERS == 16 ? 3 : 4, /* of inputs whose sums with a panel stay in registers */
-    FEW_ROWS = 4,                   /* whose sums with a single tile do */
+    ROWS = REGISTERS == 16 ? 3 : 4, /* A panel's accumulators fit in registers for this many input rows. */
+    FEW_ROWS = 4,                   /* A single tile's accumulators fit for this many. */
     GROUPS = SPAN / GROUP,
-    AHEAD_BYTES = 8192, /* weights are asked for so long before their use */
+    AHEAD_BYTES = 8192, /* Weights are prefetched this far ahead. */
 };
 
 /* ---- Inputs ---- */
 
-/* A span of one row, rounded to bytes. Minimums and biases are the same for a whole part, so they multiply the sum of
- * its inputs. */
+/* A span of one input row, quantised to 8 bits. Minimums and biases are constant within a part (a sub-block), so they
+ * multiply the sum of the part's inputs. */
 typedef struct {
     int8_t bytes[SPAN];
     float scales[GROUPS];
     union {
-        int16_t sums[16];       /* of the parts, at `sum_place` */
-        int32_t unbias[GROUPS]; /* for small blocks with parts of 32: -bias * sum */
-        float totals[GROUPS];   /* or, if they have minimums, the sum */
+        int16_t sums[16];       /* Each part's sum is stored at `sum_place`. */
+        int32_t unbias[GROUPS]; /* Small blocks with parts of 32 store -bias * sum. */
+        float totals[GROUPS];   /* If such blocks have minimums, they store the plain sum. */
     };
 } Input;
 
-/* Of four parts the even ones come first, as `byte_pairs` gives them. */
+/* Return the index of a part's sum. In each set of four parts the even ones come first, to match `byte_pairs`. */
 INLINE int64_t sum_place(int64_t part) { return (part & ~3) | (part & 1) << 1 | (part & 2) >> 1; }
 
 INLINE int16_t sum_of(const int8_t *bytes, int n) {
@@ -58,22 +59,22 @@ static void quantize_span(const Format *format, const float *x, int64_t count, I
 
 /* ---- Weights ---- */
 
-/* A span of a panel as it is packed. The last span of a row may have a `count` of fewer than 256 weights. */
+/* One packed span of a panel. In the last span of a row, `count` may be less than 256 weights. */
 typedef struct { const uint8_t *bytes; const uint32_t *grid; int64_t count; } Packed;
 
-/* A group of a tile, unpacked. */
+/* One unpacked group of 32 weights for each row of a tile. */
 typedef struct {
     words codes[8];
     union {
-        ints part_scales[2]; /* in a block of 256: of its parts */
-        floats scales[2];    /* in a small block: of its parts, or of the group and of its minimum */
+        ints part_scales[2]; /* A 256-weight block has an integer scale per part. */
+        floats scales[2];    /* A small block has a scale per part, or one for the group and one for its minimum. */
     };
 } Group;
 
-/* A span of a tile, unpacked. Only a block of 256 has more than its groups. */
+/* One unpacked span of a tile. Only 256-weight blocks use the fields after `groups`. */
 typedef struct {
     Group groups[GROUPS];
-    words offsets[8]; /* pairs of int16, which multiply the sums of the parts' inputs: minimums, or else biases */
+    words offsets[8]; /* These int16 pairs (minimums, or else biases) multiply the input sums of the parts. */
     floats scale, minimum_scale;
 } Span;
 
@@ -90,14 +91,14 @@ INLINE floats minimum_scales_of(const Format *format, Blocks blocks) {
     return from_halves(blocks.head + 2 * LANES) * (float)format->minimum_sign;
 }
 
-/* The even or the `odd` bytes of each lane, as two int16. */
+/* Return the even or the `odd` bytes of each lane as two int16. */
 INLINE shorts byte_pairs(words bytes, int odd) { return (shorts)(odd ? bytes : bytes << 8) >> 8; }
 
 INLINE void prefetch(const uint8_t *weights, int64_t size) {
     UNROLL for (int at = 0; at < size; at += 64) __builtin_prefetch(weights + AHEAD_BYTES + at);
 }
 
-/* Unpack all of a block of 256 but its codes. */
+/* Unpack everything in a 256-weight block except its quantised codes. */
 INLINE void unpack_scales(const Format *format, Blocks blocks, Span *restrict span) {
     int in_a_group = GROUP / format->part;
     UNROLL for (int pair = 0; pair < SPAN / format->part / 2; pair++) {
@@ -115,7 +116,7 @@ INLINE void unpack_scales(const Format *format, Blocks blocks, Span *restrict sp
     if (format->minimum_sign) span->minimum_scale = minimum_scales_of(format, blocks);
 }
 
-/* Unpack the codes of a span's group `index`, and in a small block its scales. */
+/* Unpack the codes of group `index` of a span. For small blocks, also unpack the scales. */
 INLINE void unpack_group(const Format *format, const Packed *packed, int64_t tile, uint32_t index, Group *restrict to) {
     uint32_t in_a_block = format->values / GROUP, group = index % in_a_block;
     Blocks blocks = blocks_at(format, packed, index / in_a_block, tile);
@@ -128,7 +129,7 @@ INLINE void unpack_group(const Format *format, const Packed *packed, int64_t til
     if (format->minimum_sign) to->scales[1] = minimum_scales_of(format, blocks);
 }
 
-/* A loop over the groups of a span. Where two of them may share their bytes, a round takes both. */
+/* Loop over the groups of a span. If two groups may share bytes, one iteration handles both. */
 #define FOR_GROUPS(group, format, packed) \
     NO_UNROLL for (uint32_t round = 0, both = (format)->values == SPAN && !(format)->grid_bits; \
                    round < ((format)->values == SPAN ? GROUPS >> both : (packed)->count / GROUP); round++) \
@@ -141,9 +142,10 @@ INLINE void unpack_spans(const Format *format, const Packed *packed, Span *restr
     }
 }
 
-/* ---- Products. Each function adds its own to `out`, which has a vector for each row and tile. ---- */
+/* ---- Multiplication. Each function accumulates into `out`, which has one vector per row and tile. ---- */
 
-/* How many tiles and rows are multiplied at once. It is a constant, so their sums are registers. */
+/* The number of tiles and rows multiplied at once. It is a compile-time constant, so the accumulators stay in
+ * registers. */
 typedef struct { int tiles, rows; Summing summing; } Shape;
 
 #define EACH_SUM(shape) UNROLL for (int r = 0; r < (shape).rows; r++) UNROLL for (int t = 0; t < (shape).tiles; t++)
@@ -231,8 +233,8 @@ INLINE void add_small_blocks(const Format *format, Shape shape, const Span *span
     EACH_SUM(shape) out[r][t] = totals[r][t];
 }
 
-/* A few rows use each group at once, so the weights go from the memory to the product without a stop in the span.
- * The memory then delivers while the rows are computed. */
+/* Multiply a few rows by each group as soon as it is unpacked, without buffering the weights in the span. Memory reads
+ * then overlap with computation. */
 INLINE void add_to_few_rows(const Format *format, int rows, const Packed *packed, const Input *x, Span *restrict span,
                             floats out[][TILES]) {
     Shape shape = {1, rows, summing_for(format->bits, format->part)};
@@ -253,7 +255,7 @@ INLINE void add_to_few_rows(const Format *format, int rows, const Packed *packed
     }
 }
 
-/* Weights that are floats need no unpacking. */
+/* Multiply by float weights, which need no unpacking. */
 INLINE void add_floats(const Format *format, Shape shape, const Packed *packed, const float *x, floats out[][TILES]) {
     NO_UNROLL for (int64_t at = 0; at < packed->count; at += GROUP) {
         floats sums[ROWS][TILES], column[TILES];
@@ -267,8 +269,9 @@ INLINE void add_floats(const Format *format, Shape shape, const Packed *packed, 
     }
 }
 
-/* Runs `statement` for the rows of a `shape` from `row` on, until all `rows` are done. Each shape gets its own code.
- * The last may have one row too many, which reads what follows in the scratch, and whose result is not used. */
+/* Run `statement` over all `rows` in chunks, with `row` as the chunk's start and `shape` as its size. Each shape is
+ * compiled separately. The last chunk may have one extra row, which reads the following scratch memory and whose result
+ * is discarded. */
 #define IN_REGISTERS(rows, summing, statement) \
     NO_UNROLL for (int64_t row = 0; row < (rows);) { \
         int is_pair = (rows) - row <= 2 || (ROWS == 3 && (rows) - row == 4); \
@@ -276,7 +279,7 @@ INLINE void add_floats(const Format *format, Shape shape, const Packed *packed, 
         else { const Shape shape = {TILES, ROWS, summing}; statement; row += ROWS; } \
     }
 
-/* Once they are unpacked, all types with blocks of 256 share their code. */
+/* After unpacking, all types with 256-weight blocks share this function. */
 static __attribute__((noinline)) void add_blocks_of_256(const Format *format, Summing summing, const Span *spans,
                                                         const Input *x, int64_t rows, floats out[restrict][TILES]) {
 #define WITH(SUMMING) \
@@ -285,7 +288,8 @@ static __attribute__((noinline)) void add_blocks_of_256(const Format *format, Su
 #undef WITH
 }
 
-/* Add the products of a span with `rows` inputs to `out`. The inputs are `Input`s, or for float weights floats. */
+/* Multiply a span by `rows` inputs and add the result to `out`. The inputs are `Input` structs, or floats if the
+ * weights are floats. */
 INLINE void multiply_span(const Format *format, const Packed *packed, const void *inputs, int64_t rows,
                           Span *restrict spans, floats out[restrict][TILES]) {
     const Input *x = inputs;

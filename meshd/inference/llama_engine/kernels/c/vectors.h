@@ -1,5 +1,5 @@
-/* With dots.h, all that differs between processors. A vector has LANES numbers of 32 bits, and C's operators work on
- * each lane, as numpy's do. */
+/* SIMD primitives. This file and dots.h hold all CPU-specific code. A vector has LANES 32-bit elements, and C's
+ * operators apply elementwise, as in numpy. */
 #pragma once
 #include "kernels.h"
 
@@ -20,7 +20,7 @@ typedef int16_t shorts __attribute__((vector_size(4 * LANES)));
 typedef uint8_t octets __attribute__((vector_size(4 * LANES)));
 typedef float floats __attribute__((vector_size(4 * LANES)));
 
-/* Read or write a value at any address. */
+/* Read or write a value at a possibly unaligned address. */
 #define LOAD(type, address) ({ type value_; __builtin_memcpy(&value_, (address), sizeof value_); value_; })
 #define STORE(address, vector) ({ floats stored_ = (vector); __builtin_memcpy((address), &stored_, sizeof stored_); })
 
@@ -28,10 +28,11 @@ INLINE floats splat(float x) { return x - (floats){0}; }
 INLINE floats to_floats(ints x) { return __builtin_convertvector(x, floats); }
 
 #ifdef __AVX2__
-/* The same vector, of which the compiler knows nothing. So it cannot replace the steps around it by slower ones. */
+/* Return the vector through an optimisation barrier, so that the compiler cannot replace the surrounding instructions
+ * with slower ones. */
 #define OPAQUE(vector) ({ __auto_type opaque_ = (vector); __asm__("" : "+v"(opaque_)); opaque_; })
 
-/* A broadcast from memory needs no vector unit, and a blend runs on any. */
+/* Gather with broadcasts and blends: a broadcast from memory needs no vector unit, and a blend runs on any of them. */
 INLINE __m256i gather_8(const uint32_t *table, const size_t indices[8]) {
     __m256i all = OPAQUE(_mm256_set1_epi32((int32_t)table[indices[0]]));
 #define BLEND(lane) \
@@ -42,15 +43,15 @@ INLINE __m256i gather_8(const uint32_t *table, const size_t indices[8]) {
 }
 #endif
 
-/* Each processor has these:
+/* These functions are defined for each CPU type:
  *
- * fused_lanes(a, b, c)            a * b + c, rounded once
+ * fused_lanes(a, b, c)            returns a * b + c, rounded once
  * from_halves(p), from_shorts(p), from_bytes(p)
- *                                 LANES values of float16, uint16 or uint8
- * look_up(table, bias, codes)     table[code] + bias for each byte
- * gather(table, indices)          table[indices[lane]] in each lane. x86's instruction for this is slower on most
- *                                 processors
- * transpose(v)                    of LANES vectors
+ *                                 load LANES values of float16, uint16 or uint8
+ * look_up(table, bias, codes)     returns table[code] + bias for each byte
+ * gather(table, indices)          returns table[indices[lane]] in each lane. x86's gather instruction is slower on
+ *                                 most CPUs
+ * transpose(v)                    transposes LANES vectors in place
  */
 #if defined(__AVX512BW__)
 
@@ -101,9 +102,9 @@ INLINE words gather(const uint32_t *table, const size_t indices[LANES]) {
 
 #endif
 
-/* `gather` by byte `at` of LANES words in memory, from a table of 256. */
+/* Gather from a 256-entry table, indexed by byte `at` of each of LANES words in memory. */
 INLINE words gather_by_bytes(const uint32_t *table, const uint8_t *lanes, int at) {
-#ifdef __AVX512BW__ /* the low five bits choose within each eighth of the table, and the others among those */
+#ifdef __AVX512BW__ /* The low five bits index within an eighth of the table; the rest select the eighth. */
     __m512i indices = (__m512i)(LOAD(words, lanes) >> 8 * at), found[8];
     UNROLL for (int i = 0; i < 8; i++, table += 2 * LANES)
         found[i] = _mm512_permutex2var_epi32(LOAD(__m512i, table), indices, LOAD(__m512i, table + LANES));
@@ -120,14 +121,14 @@ INLINE words gather_by_bytes(const uint32_t *table, const uint8_t *lanes, int at
 #endif
 }
 
-/* `gather` by the low or the `high` half of LANES words in memory. */
+/* Gather from a table, indexed by the low or the `high` half of each of LANES words in memory. */
 INLINE words gather_by_shorts(const uint32_t *table, const words *lanes, int high) {
     size_t indices[LANES];
     UNROLL for (int lane = 0; lane < LANES; lane++) indices[lane] = ((const uint16_t *)lanes)[2 * lane + high];
     return gather(table, indices);
 }
 
-/* The low nibbles of bytes below 128, for `look_up`. x86 ignores the bits above them anyway. */
+/* Prepare the low nibbles of bytes below 128 for `look_up`. x86 ignores the higher bits, so it needs no mask. */
 INLINE words low_nibbles_to_look_up(words bytes) { return LANES == 4 ? bytes & 0x0f0f0f0f : bytes; }
 
 #ifdef ZIP_LOW
@@ -143,7 +144,7 @@ INLINE void transpose(floats v[LANES]) {
     }
 }
 #else
-/* AVX2 is quick only within the halves of a vector: transpose the four quarters of the matrix, and then swap two of
+/* AVX2 shuffles are fast only within each half of a vector, so transpose the four quadrants and then swap two of
  * them. */
 INLINE void transpose(floats v[LANES]) {
     floats a[LANES], b[LANES];
@@ -163,11 +164,11 @@ INLINE void transpose(floats v[LANES]) {
 }
 #endif
 
-/* For attention, each processor also has these:
+/* For attention, these functions are also defined for each CPU type:
  *
- * higher_lanes(a, b)              the larger of each pair; NaN where b is
- * splat_half(p)                   one float16 in all lanes
- * four_columns(rows, at, out)     lane i of out[k] is word k of the 16 bytes at rows[i] + at
+ * higher_lanes(a, b)              returns the elementwise maximum, or NaN where b is NaN
+ * splat_half(p)                   broadcasts one float16 to all lanes
+ * four_columns(rows, at, out)     sets lane i of out[k] to word k of the 16 bytes at rows[i] + at
  */
 #if defined(__AVX512BW__)
 
@@ -188,7 +189,7 @@ INLINE floats higher_lanes(floats a, floats b) { return _mm256_max_ps(a, b); }
 INLINE floats splat_half(const void *p) { return _mm256_cvtph_ps(_mm_set1_epi16(LOAD(int16_t, p))); }
 INLINE floats every_fourth(const char **rows, int at) {
     floats both = _mm256_set_m128(LOAD(__m128, rows[4] + at), LOAD(__m128, rows[0] + at));
-    __asm__("" : "+x"(both)); /* or the compiler shuffles the halves apart, at twice the cost */
+    __asm__("" : "+x"(both)); /* Otherwise the compiler shuffles the halves separately, at twice the cost. */
     return both;
 }
 INLINE floats zip_fours(floats a, floats b, int high) {

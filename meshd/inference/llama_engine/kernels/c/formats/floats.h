@@ -1,4 +1,4 @@
-/* Weights that are floats. A block is one weight, which is its scale. */
+/* Floating-point weight types. Each block is a single weight, which is treated as the block's scale. */
 #pragma once
 #include "format.h"
 

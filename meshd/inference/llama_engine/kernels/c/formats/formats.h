@@ -1,5 +1,5 @@
-/* All types of weights. `FORMATS(X)` is `X(NAME, ggml's number)` for each, whose `Format` is NAME_FORMAT.
- * One file of a build includes this. */
+/* The list of all weight types. `FORMATS(X)` expands to `X(NAME, ggml type ID)` for each type, whose `Format` is
+ * NAME_FORMAT. Only one source file per build includes this header. */
 #pragma once
 #include "floats.h"
 #include "grids.h"

@@ -1,46 +1,49 @@
-/* Blocks of 256 weights of 1 to 3 bits, in which 4 or 8 weights are an index into a table, the type's *grid*.
+/* I-quants: blocks of 256 weights of 1 to 3 bits, in which each 4 or 8 weights are stored as an index into a codebook,
+ * the type's *grid*.
  *
- * A grid comes from grids.py as words of eight nibbles. A nibble is the rank of a magnitude. Those of an entry of 8 are
- * the low halves of a word's bytes, and then the high ones. An entry of 4 has the low halves, or from entry 256 on the
- * high ones. A part's scale is stored as s, and is 2s + 1. */
+ * grids.py supplies a grid as words of eight nibbles. Each nibble is the rank of a magnitude. An 8-weight entry uses
+ * the low nibbles of a word's bytes, followed by the high nibbles. A 4-weight entry uses the low nibbles, or the high
+ * nibbles from entry 256 onwards. A part's scale is 2s + 1, where s is the stored value.
+ */
 #pragma once
 #include "format.h"
 
 #define GRID_FORMATS(X) \
     X(IQ3_S, 21) X(IQ3_XXS, 18) X(IQ2_S, 22) X(IQ2_XS, 17) X(IQ2_XXS, 16) X(IQ1_S, 19) X(IQ1_M, 29)
 
-enum { SIGN = 8 }; /* is added to the rank of a negative weight */
+enum { SIGN = 8 }; /* This is added to the rank of a negative weight. */
 
-/* The rank of weight i in an entry of 8, and in one of 4. */
+/* Return the magnitude rank of weight i in a codebook entry of 8 or of 4 weights. */
 INLINE int rank_of_8(Block block, int index, int i) { return block.grid[index] >> (i % 4 * 8 + i / 4 % 2 * 4) & 15; }
 INLINE int rank_of_4(Block block, int index, int i) { return rank_of_8(block, index % 256, index / 256 * 4 + i % 4); }
 
-/* The sign of weight i, where `seven` of eight are stored. The last makes the number of negative weights even. */
+/* Return the sign of weight i. Only `seven` of eight signs are stored; the eighth makes the number of negative weights
+ * even. */
 INLINE int even_sign(int seven, int i) { return i % 8 < 7 ? seven >> i % 8 & 1 : __builtin_parity(seven); }
 
 INLINE Weight scaled(int stored_scale, int value) { return (Weight){(2 * stored_scale + 1) * value, 0}; }
 INLINE words odd_scales(words stored) { return stored << 1 | BYTES; }
 
-/* Scales that are nibbles, from word `at` on. */
+/* Unpack 4-bit scales, starting at word `at`. */
 INLINE words nibble_scales(Blocks blocks, int at, int four) {
     return odd_scales(fields_as_bytes(word(blocks, at + four / 2) >> four % 2 * 16, 4));
 }
 
-/* Scales that are the top nibbles of words, which lie `step` apart. */
+/* Unpack scales from the top nibbles of words that are `step` apart. */
 INLINE words top_nibble_scales(Blocks blocks, int at, int step, int four) {
     words stored = {0};
     UNROLL for (int i = 0; i < 4; i++) stored |= word(blocks, at + (4 * four + i) * step) >> 28 << 8 * i;
     return odd_scales(stored);
 }
 
-/* `spread_bits` for a word of four times seven signs. Its top nibble stays, where the eighth signs would be. */
+/* Apply `spread_bits` to a word with four sets of seven signs. Its top nibble is kept in place of the eighth signs. */
 INLINE words spread_sevens(words sevens) {
     words eights = {0};
     UNROLL for (int l = 0; l < 4; l++) eights |= (sevens >> 7 * l & 127) << 8 * l;
     return spread_bits(eights) | sevens >> 28 << 28;
 }
 
-/* Such words with their eighth signs. */
+/* Fill in the eighth (parity) signs in a result of `spread_sevens`. */
 INLINE words even_signs(words spread) {
     words parities = spread ^ spread << 16;
     parities ^= parities << 8;
@@ -48,15 +51,15 @@ INLINE words even_signs(words spread) {
     return spread ^ (parities & 0xf0000000);
 }
 
-/* The grid's words whose index is byte `at` of the body. */
+/* Return the codebook words indexed by byte `at` of the body. */
 INLINE words entries_at(Blocks blocks, uint32_t at) {
     return gather_by_bytes(blocks.grid, blocks.body + at / 4 * 4 * LANES, at % 4);
 }
 
-/* A group's four words of the grid. Their indices have the bytes of `low`, and above those the bytes of `high`. */
+/* Gather a group's four codebook words. Each index takes its low byte from `low` and its high byte from `high`. */
 INLINE void gather_wide(Blocks blocks, words low, words high, words entries[4]) {
     words indices[2] = {(low & 0x00ff00ff) | (high << 8 & 0xff00ff00), (low >> 8 & 0x00ff00ff) | (high & 0xff00ff00)};
-    __asm__("" : "+m"(indices)); /* reading them from memory is quicker than taking vectors apart */
+    __asm__("" : "+m"(indices)); /* Reading the indices from memory is faster than extracting vector lanes. */
     UNROLL for (int l = 0; l < 4; l++) entries[l] = gather_by_shorts(blocks.grid, indices + l % 2, l / 2);
 }
 
@@ -161,7 +164,8 @@ INLINE Weight iq2_xs_weight(Block block, int i) {
     return scaled(bits_at(block, 66, i / 16 * 4, 4), IQ2_VALUES[rank + SIGN * sign]);
 }
 
-/* A group gets a word of the indices' bytes, and one of the signs, with the ninth bits as its top nibble. */
+/* Repack each group as one word of low index bytes and one word of signs, whose top nibble holds the ninth index
+ * bits. */
 INLINE void iq2_xs_arrange(Body body) {
     NO_UNROLL for (int at = 0; at < 16; at += 2) {
         words low = {0}, high = {0};
@@ -223,7 +227,7 @@ INLINE Weight iq1_s_weight(Block block, int i) {
     return scaled(bits_at(block, at, 12, 3), iq1_eighths(rank_of_8(block, index, i), bits_at(block, at, 15, 1)));
 }
 
-/* The codes of an entry, whose shift is bit `at` of `shifts`. */
+/* Compute the codes of a codebook entry, whose shift is bit `at` of `shifts`. */
 INLINE void iq1_codes(words entry, words shifts, int at, words codes[2]) {
     words both = entry << 2 | (~(words)((ints)(shifts << (31 - at)) >> 31) & 0x11111111);
     codes[0] = nibbles(both, 0);

@@ -1,10 +1,11 @@
-/* Blocks of 256 weights of 2 to 6 bits, whose parts have integer scales. `dmin` is the scale of their minimums. */
+/* K-quants: blocks of 256 weights of 2 to 6 bits, whose parts (sub-blocks) have integer scales. `dmin` is the scale of
+ * the parts' minimums. */
 #pragma once
 #include "small_blocks.h"
 
 #define K_FORMATS(X) X(Q2_K, 10) X(Q3_K, 11) X(Q4_K, 12) X(Q5_K, 13) X(Q6_K, 14) X(IQ4_XS, 23)
 
-/* Signed scales of six bits, from their `low` four and `high` two in each byte. */
+/* Combine the `low` four and `high` two bits in each byte into a signed 6-bit scale. */
 INLINE words signed_scales(words low, words high) { return (words)((octets)(low | high << 4) - 32); }
 
 /* ---- Q2_K: a scale's and a minimum's nibble 16 | pairs of bits 64  [ d 2 | dmin 2 ] ---- */
@@ -32,7 +33,7 @@ INLINE Weight q3_k_weight(Block block, int i) {
     return (Weight){(scale - 32) * (code - 4), 0};
 }
 
-/* A group gets three words with a code in each nibble. The nibbles' top bits make up a fourth such word. */
+/* Repack each group as three words with one code per nibble. The nibbles' top bits encode a fourth such word. */
 INLINE void q3_k_arrange(Body body) {
     words arranged[24];
     NO_UNROLL for (uint32_t group = 0; group < 8; group++) {
@@ -118,7 +119,7 @@ INLINE Weight q6_k_weight(Block block, int i) {
     return (Weight){(int8_t)block.bytes[192 + i / 16] * (code - 32), 0};
 }
 
-/* A group gets six words with a code in each byte. The bytes' top bits make up two more such words. */
+/* Repack each group as six words with one code per byte. The bytes' top bits encode two more such words. */
 INLINE void q6_k_arrange(Body body) {
     words arranged[48], codes[8];
     NO_UNROLL for (uint32_t group = 0; group < 8; group++) {

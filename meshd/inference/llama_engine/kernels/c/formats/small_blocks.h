@@ -1,11 +1,11 @@
-/* Weights of 4 to 8 bits, with a float scale for every 32 or 16. */
+/* Weight types of 4 to 8 bits, with one float scale per 32 or 16 weights. */
 #pragma once
 #include "floats.h"
 
 #define SMALL_BLOCK_FORMATS(X) \
     X(Q8_0, 8) X(Q4_0, 2) X(Q4_1, 3) X(Q5_0, 6) X(Q5_1, 7) X(IQ4_NL, 20) X(MXFP4, 39) X(NVFP4, 40)
 
-/* The nibbles of weights 4k to 4k + 3, from four words as `nibble_at` reads them. */
+/* Return the nibbles of weights 4k to 4k + 3, from four words in the layout that `nibble_at` reads. */
 INLINE words nibbles_of(Blocks blocks, int64_t at, int k) { return nibbles(word(blocks, at + k % 4), k / 4); }
 
 /* ---- Q8_0: [ d 2 ]  bytes 32 ---- */

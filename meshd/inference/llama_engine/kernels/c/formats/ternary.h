@@ -1,4 +1,4 @@
-/* Weights of models that were trained with two or three values. */
+/* Weight types for models that were trained with binary or ternary weights. */
 #pragma once
 #include "format.h"
 
@@ -67,7 +67,7 @@ INLINE void tq1_0_unpack(Blocks blocks, uint32_t group, words codes[8]) {
     EACH_K {
         Digit digit = digit_of(GROUP * group + 4 * k);
         octets fraction = (octets)word(blocks, digit.at / 4) * digit.power;
-        codes[k] = (words)-((fraction > 85) + (fraction > 170)); /* a comparison that holds gives -1 */
+        codes[k] = (words)-((fraction > 85) + (fraction > 170)); /* A true vector comparison yields -1. */
     }
 }
 
