@@ -95,7 +95,8 @@ DELETERS = {
     "no weights of the model": """
         eviction.notices.take_down formats.forms.take_form storage.spare_files.unmark_spare storage.store._served
         storage.store.remove_slices download.shared_progress.turn storage.downloads._delete_stale_progress
-        storage.claims.claimed storage.claims.cross_machine_lock storage.trial_verdict.clear""",
+        storage.claims.claimed storage.claims.cross_machine_lock storage.trial_verdict.clear
+        download.early_trial._record""",
 }
 FOLDER_DELETERS = {
     "a person has deleted the model, or the gate has let a replaced one go": """
