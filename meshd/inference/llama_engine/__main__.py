@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -36,6 +37,8 @@ _SLOW_IMPORTS: Final = (
 _READ_PROGRESS_FRACTION: Final = 0.95
 # A stage that streams from disk may keep this many bytes of weights in memory, however small its budget is.
 _MIN_RESIDENT_BUDGET_BYTES: Final = 16 << 20
+# The warning about missing kernels uses these words after an earlier engine has exited with `ExactnessLost`.
+_LATE_FALLBACK: Final = "operators at some context lengths or batch sizes"
 
 # This holds the weights that `load_ahead` has repacked until `load` uses them. The key is the kernel set's name.
 _packed_ahead: dict[str, dict[str, Array]] = {}
@@ -82,6 +85,8 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
     packed = _packed_ahead.get(choice.name)
     _packed_ahead.clear()
     disk = _disk_weights(config, choice.kernels, reading) if config.from_disk else None
+    checks = PassedChecks(Path(config.folder).parent)
+    fallback = "fallback", config.digest, config.kv_type, choice.name
     stage = LlamaStage(
         Path(config.folder),
         config.layers,
@@ -94,17 +99,19 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         exact=config.deterministic,
         draft_head=bool(config.draft_head_leaves),
         kernels=choice.kernels,
+        known_inexact=[_LATE_FALLBACK] if checks.has(*fallback) else [],
         packing_threads=device.cores() if config.adapts else config.threads,
         packed=packed,
         disk=disk,
         progress=reading,
     )
+    stage.on_exactness_lost = partial(checks.add, *fallback)
     # Skip calibration if an earlier load of this stage has already chosen the decode batch size.
     if disk and disk.notes.answer_rows:
         stage.answer_rows = disk.notes.answer_rows
         calibration = Calibration(0.0, 0.0, [])
     else:
-        calibration = calibrate(stage, PassedChecks(Path(config.folder).parent), config.digest, config.missed_share)
+        calibration = calibrate(stage, checks, config.digest, config.missed_share)
     if disk:
         disk.use_system_cache()
     warnings = [*calibration.warnings, *stage.loading_warnings]

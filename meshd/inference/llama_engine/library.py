@@ -359,15 +359,16 @@ class Context:
             shared_library("llama").llama_attach_threadpool(_ADDRESS(self._handle), pool, pool)
             lib.llama_set_n_threads(self._handle, threads, threads)
 
-    def record(self, tokens: Sequence[int]) -> dict[int, GgmlTensor]:
+    def record(self, tokens: Sequence[int], *, first_output: int = 0) -> dict[int, GgmlTensor]:
         """Record the graph for a pass of ``tokens`` on an empty context, and return its nodes by address.
 
-        The result is empty if the context has no ``backend``.
+        The rows from ``first_output`` on get logits. The result is empty if the context has no ``backend``.
         """
         if self._runner is None:
             return {}
         n = len(tokens)
-        nodes = self._runner.prepare(partial(self._process, [0] * n, list(range(n)), [True] * n, tokens))
+        wanted = [row >= first_output for row in range(n)]
+        nodes = self._runner.prepare(partial(self._process, [0] * n, list(range(n)), wanted, tokens))
         lib.llama_memory_clear(self._memory, False)
         return nodes
 

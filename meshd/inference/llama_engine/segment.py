@@ -45,7 +45,7 @@ _HEADS: Final = ("output.weight", "token_embd.weight")
 class Segment:
     """A range of layers that is loaded as one llama.cpp model, with its weights and KV cache.
 
-    If meshd's kernels are used, ``inexact`` names the operators and weight types that fall back to llama.cpp's kernels.
+    If meshd's kernels are used, ``coverage`` says which operators and weight types they leave to llama.cpp.
     """
 
     def __init__(self, blocks: SegmentBlocks, weights: SegmentWeights, kv: SegmentKv) -> None:
@@ -53,7 +53,7 @@ class Segment:
         self.blocks = blocks
         self.weights = weights
         self.kv = kv
-        self.inexact = weights.finish_loading(kv.pool.context)
+        self.coverage = weights.finish_loading(kv.pool.context)
 
     @property
     def model(self) -> Model:

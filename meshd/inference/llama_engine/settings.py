@@ -30,6 +30,7 @@ class SegmentSettings:
     gpus: GpuBudget | None
     disk: WeightStreamer | None
     kernels: Kernels | None  # If this is None, llama.cpp's kernels are used instead of meshd's.
+    on_fallback: Callable[[str], None]  # This receives the name of each operator that ``kernels`` leave to llama.cpp.
     # This many threads repack the weights. They work independently, so one busy core does not stall the others.
     packing_threads: int
     repacked: bool  # If true, llama.cpp repacks the weights.

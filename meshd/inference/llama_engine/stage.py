@@ -38,6 +38,7 @@ from meshd.inference.llama_engine.gpu.budget import GpuBudget
 from meshd.inference.llama_engine.graph.decode_matmuls import DecodeMatmuls
 from meshd.inference.llama_engine.graph.matmul import MAX_DECODE_ROWS, Matrix
 from meshd.inference.llama_engine.graph.passes import Pass
+from meshd.inference.llama_engine.kernels.coverage import EXTENDED_SUITES
 from meshd.inference.llama_engine.kernels.native import KNOWN_FINGERPRINTS, Kernels, Suite
 from meshd.inference.llama_engine.kv.copier import LlamaCopier
 from meshd.inference.llama_engine.kv.pool import PASS_ROWS
@@ -73,6 +74,13 @@ MoE matmuls cannot be forced onto the single-row kernels, and for K- and I-quant
 """
 
 
+class ExactnessLost(SystemExit):
+    """A pass needs llama.cpp's rounding, although the stage has advertised bit-identical results on every device.
+
+    This terminates the engine, because its arithmetic fingerprint cannot change while it runs.
+    """
+
+
 class LlamaStage:
     """A stage that runs ``layers`` of the GGUF model in ``folder``, split into segments at ``cuts``.
 
@@ -80,7 +88,8 @@ class LlamaStage:
     will run only a few prompts. ``gpus`` receive as many weights as fit alongside the KV cache for sessions of up to
     ``context`` tokens. ``kernels`` are meshd's CPU kernels. With ``draft_head`` the stage is a
     `worker.stage.DraftingStage`. With ``disk`` it is a `worker.sleep.SleepingStage`, which streams its weights from
-    disk. Raises ModelRefused, WeightsDamaged or StoreFull.
+    disk. ``known_inexact`` names operators that are known to need llama.cpp, even if no graph at load time shows it.
+    Raises ModelRefused, WeightsDamaged or StoreFull.
     """
 
     block_rows = PASS_ROWS
@@ -88,6 +97,8 @@ class LlamaStage:
     on_progress: Callable[[], None] = staticmethod(lambda: None)
     # The stage calls this between reads of weights from disk (`worker.stage.StreamingStage`).
     between_reads: Callable[[], None] = staticmethod(lambda: None)
+    # The stage calls this before it raises `ExactnessLost`.
+    on_exactness_lost: Callable[[], None] = staticmethod(lambda: None)
 
     def __init__(
         self,
@@ -105,6 +116,7 @@ class LlamaStage:
         brief: bool = False,
         draft_head: bool = False,
         kernels: Kernels | None = None,
+        known_inexact: Sequence[str] = (),
         packing_threads: int = 0,
         packed: dict[str, Array] | None = None,
         disk: WeightStreamer | None = None,
@@ -117,6 +129,7 @@ class LlamaStage:
         self.hidden_size = row_width(facts.survey, int(stored.config["hidden_size"]))
         self.vocab_size = int(stored.config["vocab_size"])
         self.kernels = kernels
+        self._known_inexact = known_inexact
         # This C function speeds up sampling, by finding the token ids whose random noise exceeds a threshold.
         self.noise_scan = kernels.noise_reaching if kernels else None
         self.disk = disk
@@ -177,6 +190,7 @@ class LlamaStage:
             after_resize=lambda resize: self.after_resize(resize),  # noqa: PLW0108  # The callback is assigned later.
             window=plan.window.span if plan.window and self.mode.own_graphs else 0,
             kernels=kernels,
+            on_fallback=self._on_fallback,
             packing_threads=max(packing_threads, threads),
             disk=disk,
         )
@@ -204,7 +218,16 @@ class LlamaStage:
     @cached_property
     def inexact(self) -> list[str]:
         """The operators and weight types that have no meshd kernel, and so fall back to llama.cpp's rounding."""
-        return sorted({name for segment in self._segments for name in segment.inexact})
+        found = (name for segment in self._segments for name in segment.coverage.inexact)
+        return sorted({*found, *self._known_inexact})
+
+    def _on_fallback(self, name: str) -> None:
+        if self.batch_invariant:
+            self.on_exactness_lost()
+            raise ExactnessLost(
+                f"meshd has no kernel for this model's {name} at this context length and batch size,"
+                " so the layers must be reloaded to use llama.cpp's"
+            )
 
     @property
     def loading_warnings(self) -> list[str]:
@@ -255,6 +278,8 @@ class LlamaStage:
             yield Suite.FURTHER_WEIGHTS
         if self.mode.kv_type is KV_Q8:
             yield Suite.Q8_KV
+        if any(segment.coverage.is_extended for segment in self._segments):
+            yield from EXTENDED_SUITES
 
     @property
     def build(self) -> str:

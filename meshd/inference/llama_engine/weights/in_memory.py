@@ -10,6 +10,7 @@ from meshd.inference.llama_engine.graph.float32 import Float32Matmuls
 from meshd.inference.llama_engine.graph.matmul import Matrix, matrix_of
 from meshd.inference.llama_engine.graph.passes import Pass
 from meshd.inference.llama_engine.graph.rules import NodeRule
+from meshd.inference.llama_engine.kernels.coverage import FallbackWatch, KernelCoverage, coverage_of
 from meshd.inference.llama_engine.kernels.native import Kernels
 from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
 from meshd.inference.llama_engine.library import Context, Model
@@ -46,25 +47,28 @@ class Float32Weights(LibraryWeights):
 class PackedWeights(LibraryWeights):
     """Weights that are repacked for meshd's ``kernels``.
 
-    llama.cpp memory-maps the original matrices, but they are read only for repacking.
+    llama.cpp memory-maps the original matrices, but they are read only for repacking. ``on_fallback`` receives the
+    name of each operator that a pass is about to leave to llama.cpp's rounding.
     """
 
-    def __init__(self, piece: GgufSlice, kernels: Kernels, threads: int) -> None:
+    def __init__(self, piece: GgufSlice, kernels: Kernels, threads: int, on_fallback: Callable[[str], None]) -> None:
         super().__init__(Model(piece, threads=threads, packed_elsewhere=True))
         self._folder = piece.folder
+        self._on_fallback = on_fallback
         self._pack = partial(SliceKernels, kernels, piece.parts, threads=threads)
         self._packed: SliceKernels | None = None  # This is None until a graph shows which tensors to pack.
 
-    def finish_loading(self, context: Context, /) -> set[str]:
+    def finish_loading(self, context: Context, /) -> KernelCoverage:
         with disk_errors(self._folder):
             self._packed = self._pack(context.nodes)
-        inexact: set[str] = set()
-        for rows in (2, 1):  # Inspect both batch sizes, because some layers use a different graph for a single token.
-            inexact |= self._packed.inexact(context.record([0] * rows).values())
-        return inexact
+        coverage = KernelCoverage()
+        # Some layers use different graphs for a prefill block, for a few tokens and for a single token.
+        for rows, skipped in ((context.rows, context.rows - 1), (2, 0), (1, 0)):
+            coverage |= coverage_of(self._packed, context.record([0] * rows, first_output=skipped).values())
+        return coverage
 
     def rules(self, _what: Pass, /) -> list[NodeRule]:
-        return [GraphCalls(self._packed)] if self._packed else []
+        return [GraphCalls(self._packed), FallbackWatch(self._packed, self._on_fallback)] if self._packed else []
 
     def matrix(self, node: GgmlTensor, name: str, layer: int) -> Matrix | None:
         return matrix_of(node, name, layer, self._packed)

@@ -20,6 +20,7 @@ from meshd.inference.llama_engine.ggml import GgmlTensor
 from meshd.inference.llama_engine.graph.matmul import Matrix, matrix_of
 from meshd.inference.llama_engine.graph.passes import Pass
 from meshd.inference.llama_engine.graph.rules import NodeRule
+from meshd.inference.llama_engine.kernels.coverage import KernelCoverage
 from meshd.inference.llama_engine.kv.pool import INITIAL_CELLS, PASS_ROWS, UNLIMITED_CELLS
 from meshd.inference.llama_engine.library import Context, Model
 
@@ -38,12 +39,12 @@ class SegmentWeights(Protocol):
         The former context must be closed. Raises MemoryError.
         """
 
-    def finish_loading(self, _context: Context, /) -> set[str]:
+    def finish_loading(self, _context: Context, /) -> KernelCoverage:
         """Finish the parts of loading that need the compute graph, such as repacking. The context must still be empty.
 
-        If meshd's kernels are used, this returns the operators and weight types that fall back to llama.cpp's kernels.
+        Returns how meshd's kernels cover the graphs. The result is empty if they are not used.
         """
-        return set()
+        return KernelCoverage()
 
     def rules(self, _what: Pass, /) -> list[NodeRule]:
         """Create the rules that override how graph nodes are computed with these weights.

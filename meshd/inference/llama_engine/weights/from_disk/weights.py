@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from meshd.inference.llama_engine.graph.passes import Pass
 from meshd.inference.llama_engine.graph.rules import NodeRule
+from meshd.inference.llama_engine.kernels.coverage import KernelCoverage
 from meshd.inference.llama_engine.kv.pool import KV_CELL_GRANULARITY
 from meshd.inference.llama_engine.library import Context, Model
 from meshd.inference.llama_engine.weights.from_disk.products import DiskMatmuls
@@ -29,7 +30,7 @@ class DiskWeights(SegmentWeights):
     def new_context(self, cells: int, make: Callable[[Model], Context], /) -> Context:
         return self._held.new_context(cells, make)
 
-    def finish_loading(self, context: Context, /) -> set[str]:
+    def finish_loading(self, context: Context, /) -> KernelCoverage:
         return self._held.finish_loading(context)
 
     def rules(self, what: Pass, /) -> list[NodeRule]:
