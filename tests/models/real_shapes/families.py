@@ -20,6 +20,8 @@ class Config:
     context: int = 1 << 20
     # The layers of the multi-token prediction head follow the model's own.
     draft_layers: int = 0
+    # DeepSeek V4 omits this many of its first layers. Its first two have no compressed or sparse attention.
+    skipped_layers: int = 0
 
     heads: int
     kv_heads: int = 1

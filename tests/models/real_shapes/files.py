@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -38,6 +39,7 @@ _NARROW = {
     "expert_width": 32,
     "table_width": 4,
 }
+_CACHE_DIMENSIONS = {"kv_heads", "key_width", "value_width", "rope_width", "kv_rank"}
 # In files with weights, each head of an n-gram table has this many rows.
 _TABLE_ROWS = 251
 # llama.cpp requires these keys to have a type that does not follow from their Python values.
@@ -68,8 +70,7 @@ def write_narrow(
     A smaller ``top_k``, which must be a multiple of 16, lets short prompts reach sparse attention. ``head`` keeps the
     draft head, if the configuration has one.
     """
-    config = _shortened(name, layers, head=head)
-    config = replace(config, **{field: min(getattr(config, field), most) for field, most in _NARROW.items()})
+    config = _narrowed(_shortened(name, layers, head=head), _NARROW)
     if config.kv_rank and config.rope_width:
         # Other models keep the wider indexer, since llama.cpp takes any cache of the indexer's width for the indexer's.
         config = replace(config, index_width=64)
@@ -78,9 +79,28 @@ def write_narrow(
     return _write(config, path, kind)
 
 
-def write_wide(name: str, path: Path, layers: int, experts: int = 16, *, head: bool = False) -> Path:
-    """Write a few layers at full width in Q4_K, for measuring speed. Fewer experts change no token's arithmetic cost."""
-    return _write(replace(_shortened(name, layers, head=head), experts=experts), path, "Q4_K")
+def write_wide(
+    name: str,
+    path: Path,
+    layers: int,
+    experts: int = 16,
+    *,
+    head: bool = False,
+    skipped_layers: int = 0,
+    cache_only: bool = False,
+) -> Path:
+    """Write a few layers at full width in Q4_K, for measuring speed. Fewer experts change no token's arithmetic cost.
+
+    With ``cache_only``, only the KV cache has its full width. Such a model cheaply fills a cache for the wide one.
+    """
+    config = replace(_shortened(name, layers, head=head), experts=experts, skipped_layers=skipped_layers)
+    if cache_only:
+        config = _narrowed(config, _NARROW.keys() - _CACHE_DIMENSIONS)
+    return _write(config, path, "Q4_K")
+
+
+def _narrowed(config: Config, fields: Iterable[str]) -> Config:
+    return replace(config, **{field: min(getattr(config, field), _NARROW[field]) for field in fields})
 
 
 def _shortened(name: str, layers: int | None, *, head: bool) -> Config:

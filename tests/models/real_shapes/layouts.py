@@ -128,8 +128,9 @@ def _deepseek4_base(config: Config, layout: Layout, ratios: list[int], hashed_la
 
 
 def _deepseek4(config: Config, layout: Layout) -> None:
-    ratios = [0 if layer < 2 else (4, 128)[layer % 2] for layer in config.blocks]
-    _deepseek4_base(config, layout, ratios, hashed_layers=min(3, config.layers))
+    layers = [config.skipped_layers + layer for layer in config.blocks]
+    ratios = [0 if layer < 2 else (4, 128)[layer % 2] for layer in layers]
+    _deepseek4_base(config, layout, ratios, hashed_layers=sum(layer < 3 for layer in layers))
     layout.outer |= blocks.stream_mixer(config, "output_hc", STREAMS, 1)
     for ratio, shapes in zip(ratios, layout.layers, strict=True):
         if ratio:
