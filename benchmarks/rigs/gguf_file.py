@@ -18,11 +18,12 @@ from meshd.models.storage.store import ModelStore, StoredModel
 FOLDER = Path(tempfile.gettempdir()) / "meshd-gguf"
 
 
-def pulled(file: Path) -> StoredModel:
-    """The model, pulled as a user pulls one, with its qspec, in a store beside the file."""
-    store = ModelStore.under(file.parent)
+def pulled(file: Path, state: Path | None = None) -> StoredModel:
+    """The model, pulled as a user pulls one, with its qspec, in a store under ``state`` or else beside the file."""
+    state = state or file.parent
+    store = ModelStore.under(state)
     if store.find(file.stem) is None:
-        _pull(file, file.parent)
+        _pull(file, state)
     return store.get(file.stem)
 
 

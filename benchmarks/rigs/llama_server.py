@@ -14,6 +14,13 @@ FOLDER = os.environ.get("LLAMA_BIN")
 _HOST = "127.0.0.1"
 
 
+def share_libraries():
+    """Make meshd use the server's libraries. Raises RuntimeError if there is no server."""
+    if not FOLDER:
+        raise RuntimeError("LLAMA_BIN must name the folder of llama-server")
+    os.environ["LLAMA_CPP_LIB_PATH"] = FOLDER
+
+
 @contextmanager
 def llama_server(file, *flags, through=()):
     """Gives its URL once it has loaded. ``through`` is put before its command."""

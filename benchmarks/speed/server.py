@@ -68,9 +68,7 @@ class Chat(Streamed):
 
 
 def run():
-    if not llama_server.FOLDER:
-        raise RuntimeError("LLAMA_BIN must name the folder of llama-server")
-    os.environ["LLAMA_CPP_LIB_PATH"] = llama_server.FOLDER
+    llama_server.share_libraries()
     for name in MODELS:
         bench = Bench(file_of(name))
         for part in PARTS:
@@ -144,9 +142,8 @@ class Bench:
 
     def speed(self):
         with self.with_ollama() as rivals:
-            self.compare("one stream, tokens/s", rivals, _speed)
-            self.compare(f"a prompt of {PROMPT_TOKENS}, tokens/s", rivals, _prompt_speed)
-            self.compare(f"{CLIENTS} clients with their prompts, tokens/s", rivals, _speed_together)
+            for what, measure in SPEEDS.items():
+                self.compare(what, rivals, measure)
 
     def sampling(self):
         with self.both() as rivals:
@@ -241,6 +238,13 @@ def _speed_together(ask, number):
     with ThreadPoolExecutor(CLIENTS) as people:
         answers = list(people.map(lambda story: ask(story, CLIENT_TOKENS), stories))
     return sum(answer.usage["completion_tokens"] for answer in answers) / (time.perf_counter() - began)
+
+
+SPEEDS = {
+    "one stream, tokens/s": _speed,
+    f"a prompt of {PROMPT_TOKENS}, tokens/s": _prompt_speed,
+    f"{CLIENTS} clients with their prompts, tokens/s": _speed_together,
+}
 
 
 def _speed_after_notes(ask, number):
