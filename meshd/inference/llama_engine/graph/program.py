@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 import numpy as np
@@ -72,9 +72,16 @@ class Program:
             rule.interrupt()
 
     def run(self, rows: Array) -> Array:
-        self._rows.begin(rows)
-        for step in self._steps:
+        for step in self.begin(rows):
             step()
+        return self.take_output()
+
+    def begin(self, rows: Array) -> Iterator[Callable[[], None]]:
+        """Start a pass on ``rows``, and return the steps that the caller must run before `take_output`."""
+        self._rows.begin(rows)
+        return iter(self._steps)
+
+    def take_output(self) -> Array:
         return self._rows.take()
 
 

@@ -63,17 +63,22 @@ class GraphRunner:
         return nodes
 
     def run(self, what: Pass, part: GraphPart, rows: Array, process: Callable[[], bool]) -> Array | None:
+        if what.maps_state:
+            return rows if self._recorder.record(process) else None
+        program = self.program(what, part, process)
+        return program.run(rows) if program else None
+
+    def program(self, what: Pass, part: GraphPart, process: Callable[[], bool]) -> Program | None:
+        """Submit a batch with ``process``, and return the program that computes it, or None if the KV cache is full."""
         if not self._recorder.record(process):
             return None
-        if what.maps_state:
-            return rows
         recording = self._recorder.present
         compiled = self._compiled(what, part, recording)
         if self._windows:
             self._windows.gather(compiled.masks, joined=what.joined)
         if what.rotary:
             rotate(next((node for node in recording.nodes.values() if node.op == operator("ROPE")), None), what.rotary)
-        return compiled.program.run(rows)
+        return compiled.program
 
     def close(self) -> None:
         """Discard the compiled programs, whose references would otherwise keep the weights in memory."""
