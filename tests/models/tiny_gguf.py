@@ -28,9 +28,21 @@ EXPERTS = 4
 EXPERTS_IN = ("qwen3moe", "gpt-oss", "glm4moe", "qwen35moe", "qwen3next", "step35")
 RECURRENT_IN = ("qwen35", "qwen35moe", "qwen3next")
 DENSE_LAYERS = 2  # of glm4moe and step35
-HEAD_NORMS_IN = ("qwen3", "qwen3moe", "gemma3", "gemma4", "exaone4", *RECURRENT_IN)
+HEAD_NORMS_IN = ("qwen3", "qwen3moe", "gemma3", "gemma3n", "gemma4", "exaone4", *RECURRENT_IN)
 _GPT2 = {"attn_norm": (HIDDEN,), "attn_qkv": (3 * HIDDEN, HIDDEN), "attn_output": (HIDDEN, HIDDEN)}
 _GPT2 |= {"ffn_norm": (HIDDEN,), "ffn_up": (FEED, HIDDEN), "ffn_down": (HIDDEN, FEED)}
+# llama.cpp fixes these sizes of Gemma 3n, and requires at least 20 layers.
+_STREAMS, _LAUREL_RANK, _PER_LAYER = 4, 64, 256
+_GEMMA3N_LAYER = {
+    "inp_gate": (_PER_LAYER, HIDDEN),
+    "proj": (HIDDEN, _PER_LAYER),
+    "altup_correct_coef": (_STREAMS, _STREAMS),
+    "altup_predict_coef": (_STREAMS**2, _STREAMS),
+    "altup_router": (_STREAMS, HIDDEN),
+    "laurel_l": (_LAUREL_RANK, HIDDEN),
+    "laurel_r": (HIDDEN, _LAUREL_RANK),
+    **dict.fromkeys(("post_norm", "altup_correct_scale", "altup_router_norm", "laurel_post_norm"), (HIDDEN,)),
+}
 OTHER_LAYERS = {
     "gpt2": {f"{name}.{end}": shape[:n] for name, shape in _GPT2.items() for end, n in (("weight", 2), ("bias", 1))},
     "mamba": {
@@ -141,7 +153,7 @@ def _add_tensors(writer, architecture, shapes, kind, *, seed, calm):
             values = 0.1 * values + 2 * np.eye(*shape, dtype=np.float32)
         if shape[0] == len(TOKENS):
             values[: len(CONTROL)] *= np.float32(0.1)  # so that no answer ends early
-        fitting = TYPES["Q8_0"] if shape[-1] % BLOCKS[kind][0] else kind
+        fitting = next(each for each in (kind, TYPES["Q8_0"], TYPES["F32"]) if shape[-1] % BLOCKS[each][0] == 0)
         writer.add_tensor(name, _blocks(values, fitting, source).view(np.int8), raw_shape=shape, raw_dtype=fitting)
 
 
@@ -168,7 +180,7 @@ def _blocks(values, kind, source):
 
 def _describe(writer, architecture, layers):
     """The keys that only some architectures have."""
-    if architecture in ("gemma2", "gemma3", "gemma4", "olmo2", "gpt-oss", "cohere2") or layers == 64:
+    if architecture in ("gemma2", "gemma3", "gemma3n", "gemma4", "olmo2", "gpt-oss", "cohere2") or layers == 64:
         writer.add_sliding_window(16)
     if architecture == "granite":
         writer.add_logit_scale(2.0)
@@ -218,7 +230,7 @@ def _step35_heads(layer):
 
 def _scale(architecture, name):
     """What a vector's values lie around."""
-    if architecture == "gemma4" and name.endswith("q_norm.weight"):
+    if architecture in ("gemma3n", "gemma4") and name.endswith("q_norm.weight"):
         return WIDTH**-0.5  # its attention does not scale
     return LOGITS if name == "output_norm.weight" else -0.1 if name.endswith("ssm_a") else 1
 
@@ -229,6 +241,11 @@ def _shapes(architecture: str, layers: int, heads: int, *, tied: bool) -> dict[s
         found["output.weight"] = (len(TOKENS), HIDDEN)
     if architecture == "gpt2":
         found |= {"position_embd.weight": (4096, HIDDEN), "output_norm.bias": (HIDDEN,)}
+    if architecture == "gemma3n":
+        found |= dict.fromkeys(("altup_proj.weight", "altup_unembd_proj.weight"), (_STREAMS - 1, HIDDEN, HIDDEN))
+        found["per_layer_token_embd.weight"] = (len(TOKENS), layers * _PER_LAYER)
+        found["per_layer_model_proj.weight"] = (layers * _PER_LAYER, HIDDEN)
+        found["per_layer_proj_norm.weight"] = (_PER_LAYER,)
     return found | {
         f"blk.{number}.{name}": shape
         for number in range(layers)
@@ -269,6 +286,7 @@ def _layer(kind: str, number: int, heads: int) -> dict[str, tuple[int, ...]]:
         (kind == "gpt-oss", {"ffn_gate_inp.bias": (EXPERTS,), "ffn_down_exps.bias": (EXPERTS, HIDDEN)}),
         (kind == "gpt-oss", dict.fromkeys(("ffn_gate_exps.bias", "ffn_up_exps.bias"), (EXPERTS, FEED))),
         (kind in HEAD_NORMS_IN, dict.fromkeys(("attn_q_norm.weight", "attn_k_norm.weight"), (WIDTH,))),
+        (kind == "gemma3n", {f"{name}.weight": shape for name, shape in _GEMMA3N_LAYER.items()}),
         (kind == "step35", {"attn_gate.weight": (heads, HIDDEN)}),
         (kind == "olmo2", {"attn_q_norm.weight": (queries,), "attn_k_norm.weight": (keys,)}),
         (shared, dict.fromkeys(("ffn_gate_shexp.weight", "ffn_up_shexp.weight"), (FEED, HIDDEN))),
