@@ -60,7 +60,8 @@ def coverage_of(own: SliceKernels, nodes: Collection[GgmlTensor]) -> KernelCover
 
 def _is_extended(kernel: str, node: GgmlTensor) -> bool:
     has_matrix_per_head = node.op == operator("MUL_MAT") and node.source(0).ne[2:] != [1, 1]
-    return kernel not in _BASIC_KERNELS or has_matrix_per_head
+    has_viewed_weights = kernel == PRODUCT and bool(node.source(0).op)
+    return kernel not in _BASIC_KERNELS or has_matrix_per_head or has_viewed_weights
 
 
 class FallbackWatch(NodeRule):

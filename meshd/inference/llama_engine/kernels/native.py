@@ -30,12 +30,14 @@ class Suite(IntEnum):
     COMMON = 0
     FURTHER_WEIGHTS = 1
     Q8_KV = 2
+    HEAD_PRODUCTS = 3
 
 
 KNOWN_FINGERPRINTS: Final = {
     Suite.COMMON: {1: 0xAE10012A709A61BE, 15: 0x852DC4317671CA7A},
     Suite.FURTHER_WEIGHTS: {1: 0xF9EC8CACD3BB179F, 15: 0xACA6D65590ACC124},
     Suite.Q8_KV: {1: 0xD8B048347CCF2216, 15: 0xFC150EE558BC990C},
+    Suite.HEAD_PRODUCTS: {1: 0xBF092E1262AC3B1C, 15: 0x7318C1225FF6683D},
 }
 """The expected hashes of the kernel self-tests, by test suite and batch size.
 

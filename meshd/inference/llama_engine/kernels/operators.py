@@ -20,8 +20,9 @@ PRODUCT, ATTENTION, ROPE = "multiply", "attend", "rope"
 """The names of the kernels that need extra data in addition to their graph node."""
 
 _MAX_EXPERTS: Final = 1024  # The matmul kernel supports at most this many experts. The value must match kernels.h.
-# A matmul may have at most this many input rows, because the kernel stores row numbers in 16 bits.
-_MAX_MATMUL_ROWS: Final = 65_535
+# An MoE matmul may have at most this many input rows, because the kernel counts each expert's rows in 16 bits.
+_MAX_MOE_ROWS: Final = 65_535
+_MAX_MATMUL_ROWS: Final = 2**31 - 1  # The kernel stores row numbers in 31 bits.
 # The sorting kernels accept at most this many values per row, because they take quadratic time.
 _MAX_SORT_LENGTH: Final = 4096
 # Attention head sizes must be a multiple of this, which is the length of the widest SIMD vector.
@@ -152,24 +153,27 @@ def _gated(node: GgmlTensor) -> str | None:
     return name.lower() if fits and name in _GATED else None
 
 
-def _multiplies(node: GgmlTensor) -> bool:
+def _multiplies(node: GgmlTensor, max_rows: int) -> bool:
     weights = node.source(0)
     inputs = node.source(1)
     height, rows, planes, cubes = node.ne
-    has_shapes = weights.ne[:2] == [inputs.ne[0], height] and rows * planes * cubes <= _MAX_MATMUL_ROWS
+    has_shapes = weights.ne[:2] == [inputs.ne[0], height] and rows * planes * cubes <= max_rows
     return has_shapes and _has_contiguous_rows(inputs) and _is_contiguous(node)
 
 
 def _matmul(node: GgmlTensor) -> str | None:
-    is_plain = node.source(0).ne[2:] == [1, 1] and node.source(1).ne[1:] == node.ne[1:] and not node.src[2]
-    return PRODUCT if is_plain and _multiplies(node) else None
+    sizes = zip(node.ne[2:], node.source(0).ne[2:], strict=True)
+    has_matrices = all(matrices > 0 and planes % matrices == 0 for planes, matrices in sizes)
+    has_inputs = node.source(1).ne[1:] == node.ne[1:] and not node.src[2]
+    return PRODUCT if has_matrices and has_inputs and _multiplies(node, _MAX_MATMUL_ROWS) else None
 
 
 def _moe_matmul(node: GgmlTensor) -> str | None:
     ids = node.source(2)
     has_ids = _has_contiguous_rows(ids, I32) and ids.ne[:] == [*node.ne[1:3], 1, 1] and not node.src[3]
     has_inputs = node.source(1).ne[2:] == node.ne[2:] and node.source(1).ne[1] > 0 and node.ne[3] == 1
-    return PRODUCT if has_ids and has_inputs and node.source(0).ne[2] <= _MAX_EXPERTS and _multiplies(node) else None
+    has_experts = node.source(0).ne[2] <= _MAX_EXPERTS and node.source(0).ne[3] == 1
+    return PRODUCT if has_ids and has_inputs and has_experts and _multiplies(node, _MAX_MOE_ROWS) else None
 
 
 def _hadamard(node: GgmlTensor) -> str | None:

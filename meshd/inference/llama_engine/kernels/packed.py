@@ -18,7 +18,7 @@ from functools import partial
 from typing import Final
 
 from meshd.errors import ModelRefused
-from meshd.inference.llama_engine.ggml import Array, GgmlTensor
+from meshd.inference.llama_engine.ggml import VIEW_OPERATORS, Array, GgmlTensor, operator
 from meshd.inference.llama_engine.kernels.native import Kernels, lazy_zeros
 from meshd.models import dtypes
 from meshd.models.gguf.tensor_types import BLOCKS, TYPES
@@ -43,7 +43,7 @@ _ALIGNMENT: Final = 64
 class _Matrices:
     """A weight tensor that holds ``count`` matrices of ``height`` rows each.
 
-    ``count`` is 1, or the number of experts. ``origin`` is the address of the tensor's data in llama.cpp.
+    ``count`` is 1, or the number of experts or heads. ``origin`` is the address of the tensor's data in llama.cpp.
     """
 
     part: Part
@@ -62,12 +62,16 @@ class _Matrices:
         size = self.count * _round_up(self.height, PACKED_ROWS) * self.row_bytes
         return _round_up(size, _ALIGNMENT)
 
+    def has_layout_of(self, height: int) -> bool:
+        """Whether the packed bytes would be the same if the rows were divided into matrices of ``height`` rows."""
+        return height == self.height or height % PACKED_ROWS == self.height % PACKED_ROWS == 0
+
 
 class PackedMatrices:
     """Weight matrices repacked into the layout of meshd's kernels, using ``threads`` threads.
 
-    ``parts`` are the tensors in the model's files. A graph tensor in ``tensors`` is repacked only if it covers a whole
-    stored tensor and has a supported type.
+    ``parts`` are the tensors in the model's files. A graph tensor in ``tensors`` is repacked only if it is a stored
+    tensor or a contiguous view of one, and has a supported type.
     """
 
     def __init__(
@@ -78,18 +82,21 @@ class PackedMatrices:
         threads: int = 1,
     ) -> None:
         by_name = {part.name.encode(): part for part in parts}
-        self._matrices = {
-            tensor.name: _Matrices(by_name[tensor.name], tensor.data, *tensor.ne[:3])
-            for tensor in tensors
-            if _is_packable(tensor, by_name.get(tensor.name))
-        }
+        self._matrices: dict[bytes, _Matrices] = {}
+        # Views come first, so that a tensor that is also used directly is packed in its own shape.
+        for tensor in sorted(filter(_has_stored_rows, tensors), key=lambda tensor: not tensor.op):
+            stored = tensor.whole()
+            if _is_packable(stored, by_name.get(stored.name)):
+                width, height, *planes = tensor.ne if math.prod(tensor.ne) == math.prod(stored.ne) else stored.ne
+                part = by_name[stored.name]
+                self._matrices[stored.name] = _Matrices(part, stored.data, width, height, math.prod(planes))
         # Placeholder tensors are all zeros, so they use no physical memory.
         stand_ins = [each for each in self._matrices.values() if each.part.pieces is None]
         zeros = lazy_zeros(max((each.packed_bytes for each in stand_ins), default=0), small_pages=True)
         self._packed = {each.part.name: zeros for each in stand_ins}
         for each in self._matrices.values():
-            has_stored_shape = each.part.shape[-2:-1] == (each.height,)
-            if has_stored_shape and (ahead := each.part.take_packed()) is not None:
+            has_stored_layout = len(each.part.shape) > 1 and each.has_layout_of(each.part.shape[-2])
+            if has_stored_layout and (ahead := each.part.take_packed()) is not None:
                 self._packed[each.part.name] = ahead
         left = [each for each in self._matrices.values() if each.part.name not in self._packed]
         self._packed |= _pack_together(kernels, left, threads)
@@ -98,20 +105,23 @@ class PackedMatrices:
     def address_of(self, weights: GgmlTensor) -> int | None:
         """Return the address of a tensor's packed weights, or None if they are not packed.
 
-        ``weights`` may also be some rows of a tensor that begin at a multiple of `PACKED_ROWS`.
+        ``weights`` may also be some of a tensor's matrices, or rows of one that begin at a multiple of `PACKED_ROWS`.
         """
-        matrices = self._matrices.get(weights.name)
+        matrices = self._matrices.get(weights.whole().name) if _has_stored_rows(weights) else None
         if matrices is None or (weights.type, weights.ne[0]) != (matrices.part.kind, matrices.width):
             return None
-        offset = weights.data - matrices.origin
-        first_row, odd_bytes = divmod(offset, matrices.row_bytes)
-        is_whole = offset == 0 and weights.ne[1:] == [matrices.height, matrices.count, 1]
-        is_stripe = (
-            weights.ne[2:] == [matrices.count, 1] == [1, 1]
-            and not (odd_bytes or first_row % PACKED_ROWS)
-            and 0 <= first_row <= matrices.height - weights.ne[1]
-        )
-        return self._addresses[matrices.part.name] + offset if is_whole or is_stripe else None
+        first_row, odd_bytes = divmod(weights.data - matrices.origin, matrices.row_bytes)
+        matrix, row = divmod(first_row, matrices.height)
+        height = weights.ne[1]
+        count = weights.ne[2] * weights.ne[3]
+        is_within = 0 <= first_row <= matrices.count * matrices.height - count * height
+        is_aligned = not (odd_bytes or row % PACKED_ROWS)
+        is_stripe = count == 1 and row + height <= matrices.height
+        has_layout = is_stripe or (row == 0 and matrices.has_layout_of(height))
+        if not (is_within and is_aligned and has_layout):
+            return None
+        packed_row = matrix * _round_up(matrices.height, PACKED_ROWS) + row
+        return int(self._addresses[matrices.part.name] + packed_row * matrices.row_bytes)
 
 
 def pack_matrices(kernels: Kernels, parts: Iterable[Part], threads: int) -> dict[str, Array]:
@@ -162,6 +172,18 @@ def _pack(kernels: Kernels, matrices: _Matrices, packed: Array) -> None:
         rest = data[rows * matrices.row_bytes :]
     if rest:
         raise ModelRefused(misshapen)
+
+
+def _has_stored_rows(tensor: GgmlTensor) -> bool:
+    """Whether a tensor is a leaf of the graph, or a view of consecutive whole rows of a leaf."""
+    if not tensor.op:
+        return True
+    stored = tensor.whole()
+    if stored.op or tensor.op not in map(operator, VIEW_OPERATORS):
+        return False
+    has_rows = (tensor.ne[0], tensor.nb[0]) == (stored.ne[0], stored.nb[0])
+    outer_axes = (axis for axis in (1, 2, 3) if tensor.ne[axis] > 1)
+    return has_rows and all(tensor.nb[axis] == stored.nb[1] * math.prod(tensor.ne[1:axis]) for axis in outer_axes)
 
 
 def _is_packable(tensor: GgmlTensor, part: Part | None) -> bool:

@@ -1,5 +1,5 @@
 /* Writes each suite's fingerprints of 1 to 70 rows, on 1 to 4 threads in turn, as 64-bit numbers. */
-#include "../../../../meshd/inference/llama_engine/kernels/c/kernels.h"
+#include "../../../../meshd/inference/llama_engine/kernels/c/fingerprint.h"
 
 static _Alignas(64) char memory[FINGERPRINT_BYTES];
 static uint64_t found[SUITES][FINGERPRINT_ROWS];

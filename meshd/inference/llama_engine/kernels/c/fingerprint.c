@@ -1,5 +1,6 @@
 /* This self-test runs every kernel on synthetic inputs of irregular shapes, and hashes the results. Every build must
  * produce the same hash as the scalar build. */
+#include "fingerprint.h"
 #include "formats/format.h"
 
 #define RARELY_RUN __attribute__((cold, noinline)) /* Cold functions compile faster. */
@@ -48,11 +49,11 @@ RARELY_RUN static void run(Trial *trial, Kernel *kernel, const Tensor *node, con
         trial->hash = (trial->hash ^ ((const uint32_t *)node->data)[i]) * 1099511628211u;
 }
 
-RARELY_RUN static void try_product(Trial *trial, int type, int64_t rows, int64_t experts) {
+/* Create `count` random matrices. The tensor's data is packed. */
+RARELY_RUN static Tensor *packed_weights(Trial *trial, int type, int64_t count) {
     Format format = *format_of(type);
     int64_t width = format.values == 1 ? 45 : format.values < SPAN ? 3 * format.values : 512, height = 19;
-    int64_t used = experts > 1 ? 2 : 1;
-    int64_t blocks = width / format.values * height * experts;
+    int64_t blocks = width / format.values * height * count;
     uint8_t *plain = allocate(trial, blocks * format.size);
     for (int64_t i = 0; i < blocks * format.size; i++) plain[i] = (uint8_t)random_below(trial, 256);
     /* Keep the scales finite. */
@@ -64,18 +65,39 @@ RARELY_RUN static void try_product(Trial *trial, int type, int64_t rows, int64_t
     for (int i = 0; trial->grid && i < GRID_WORDS; i++)
         trial->grid[i] = random_below(trial, INT64_C(1) << 32) & format.grid_bits;
     uint8_t *packed = allocate(trial, blocks / height * PACKED_ROWS * format.size);
-    pack(type, width, height, plain, 0, height * experts, packed);
+    pack(type, width, height, plain, 0, height * count, packed);
 
-    Tensor *node = tensor(trial, F32, height, used, rows), *weights = allocate(trial, sizeof *weights);
-    weights->type = type, weights->ne[0] = width, weights->ne[1] = height, weights->ne[2] = experts;
-    node->src[0] = weights, node->src[1] = tensor(trial, F32, width, 1, rows);
+    Tensor *weights = allocate(trial, sizeof *weights);
+    weights->type = type, weights->data = (char *)packed;
+    weights->ne[0] = width, weights->ne[1] = height, weights->ne[2] = count, weights->ne[3] = 1;
+    return weights;
+}
+
+RARELY_RUN static void run_product(Trial *trial, const Tensor *node) {
+    const Tensor *weights = node->src[0];
+    void *scratch = allocate(trial, product_scratch(weights->type, weights->ne[0], rows_of(node), trial->threads));
+    run(trial, quantize, node, NULL, scratch);
+    run(trial, multiply, node, weights->data, scratch);
+}
+
+RARELY_RUN static void try_product(Trial *trial, int type, int64_t rows, int64_t experts) {
+    int64_t used = experts > 1 ? 2 : 1;
+    Tensor *weights = packed_weights(trial, type, experts), *node = tensor(trial, F32, weights->ne[1], used, rows);
+    node->src[0] = weights, node->src[1] = tensor(trial, F32, weights->ne[0], 1, rows);
     if (experts > 1) {
         node->src[2] = tensor(trial, F32, used, rows, 1);
         for (int64_t i = 0; i < used * rows; i++) ((uint32_t *)node->src[2]->data)[i] = random_below(trial, experts);
     }
-    void *scratch = allocate(trial, product_scratch(type, width, rows * used, trial->threads));
-    run(trial, quantize, node, NULL, scratch);
-    run(trial, multiply, node, packed, scratch);
+    run_product(trial, node);
+}
+
+/* Multiply each head by one of the matrices. As in latent attention, a token's heads are adjacent in memory. */
+RARELY_RUN static void try_head_product(Trial *trial, int type, int64_t rows, int64_t heads, int64_t matrices) {
+    Tensor *weights = packed_weights(trial, type, matrices), *node = tensor(trial, F32, weights->ne[1], rows, heads);
+    Tensor *inputs = tensor(trial, F32, weights->ne[0], rows, heads);
+    inputs->nb[2] = inputs->nb[1], inputs->nb[1] *= heads;
+    node->src[0] = weights, node->src[1] = inputs;
+    run_product(trial, node);
 }
 
 /* Create a random KV cache. A Q8_0 cache has arbitrary bytes, as one replicated from a peer may, and scales between
@@ -241,10 +263,16 @@ RARELY_RUN static void try_q8_kv(Trial *trial, int64_t rows) {
     AFRESH(try_attention(trial, F16, 1, 1 + rows % 4, 96, 0));
 }
 
+RARELY_RUN static void try_head_products(Trial *trial, int64_t rows) {
+    AFRESH(try_head_product(trial, Q8_0, rows, 3, 3));
+    AFRESH(try_head_product(trial, COMMON_TYPES[rows % COMMON_TYPE_COUNT], (rows + 7) / 8, 4, 2));
+}
+
 EXPORT uint64_t fingerprint(int suite, int64_t rows, int threads, char memory[FINGERPRINT_BYTES]) {
     Trial trial = {memory, memory, (uint64_t)rows, 0, threads, NULL};
     if (suite == SUITE_COMMON) try_common(&trial, rows);
     if (suite == SUITE_FURTHER_WEIGHTS) try_further_weights(&trial, rows);
     if (suite == SUITE_Q8_KV) try_q8_kv(&trial, rows);
+    if (suite == SUITE_HEAD_PRODUCTS) try_head_products(&trial, rows);
     return trial.hash;
 }

@@ -170,22 +170,6 @@ KERNEL(unary_sqr); KERNEL(unary_sqrt); KERNEL(unary_sigmoid); KERNEL(unary_silu)
 KERNEL(unary_softplus); KERNEL(unary_tanh); KERNEL(unary_exp); KERNEL(reglu); KERNEL(swiglu); KERNEL(geglu);
 KERNEL(swiglu_oai); KERNEL(rope_angles); KERNEL(rope); KERNEL(ssm_conv); KERNEL(gated_delta_net);
 
-/* ---- Build verification: fingerprint.c ---- */
-
-enum { FINGERPRINT_BYTES = 4 << 20, FINGERPRINT_ROWS = 70 };
-
-/* The self-test suites, mirrored by `Suite` in native.py. */
-enum {
-    SUITE_COMMON,
-    SUITE_FURTHER_WEIGHTS,
-    SUITE_Q8_KV,
-    SUITES,
-};
-
-/* Run a suite's kernels on synthetic inputs of up to FINGERPRINT_ROWS rows, and return a hash of the outputs. The
- * threads are simulated sequentially. */
-EXPORT uint64_t fingerprint(int suite, int64_t rows, int threads, char memory[FINGERPRINT_BYTES]);
-
 /* ---- Arithmetic ---- */
 
 #define INFINITY __builtin_inff()

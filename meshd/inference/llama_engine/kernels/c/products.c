@@ -1,6 +1,7 @@
-/* Dense and MoE matrix multiplication: weight packing and work scheduling. The inner loops are in spans.h. The results
- * match the reference in scalar_products.c bit for bit. */
+/* Dense, per-head and MoE matrix multiplication: weight packing and work scheduling. The inner loops are in spans.h.
+ * The results match the reference in scalar_products.c bit for bit. */
 #include "formats/formats.h"
+#include "planes.h"
 #include "spans.h"
 
 enum {
@@ -58,9 +59,10 @@ EXPORT void pack(int type, int64_t width, int64_t height, const uint8_t *rows, i
 
 /* ---- Inputs ---- */
 
-/* Rows are sorted by expert, and a *run* is the range of rows of one expert. A row's `number` is its original index. */
-typedef struct { int32_t expert, begin, end; } Run;
-typedef struct { uint16_t number, has_expert; } SortedRow;
+/* A *run* is a range of rows that use the same matrix. In an MoE layer, the rows are sorted by expert to form runs, and
+ * a row's `number` is its original index. Other rows keep their order. */
+typedef struct { int32_t matrix, begin, end; } Run;
+typedef struct { uint32_t number : 31, has_expert : 1; } SortedRow;
 
 /* The header of the scratch buffer. It is followed by span 0 of all inputs, span 1, and so on, and finally by each
  * thread's workspace. */
@@ -94,7 +96,7 @@ static void count_rows(const Tensor *node, uint16_t *places, Routing *routing) {
     }
 }
 
-/* Quantise the inputs. Every thread sorts the rows independently and quantises its own slice. A token's experts often
+/* Quantise the inputs. Every thread sorts MoE rows independently and quantises its own slice. A token's experts often
  * share one input, which is then quantised once and copied. */
 KERNEL(quantize) {
     const Tensor *node = call->node;
@@ -104,14 +106,15 @@ KERNEL(quantize) {
     int64_t rows = rows_of(node), width = node->src[0]->ne[0];
     int64_t begin = rows * thread / threads, end = rows * (thread + 1) / threads;
     uint16_t places[MOST_EXPERTS];
-    count_rows(node, places, thread == 0 ? routing : NULL);
+    int is_routed = node->src[2] != NULL;
+    if (is_routed) count_rows(node, places, thread == 0 ? routing : NULL);
 
     const float *last_x = NULL;
-    NO_UNROLL for (int64_t row = 0, last_place = 0; row < end; row++) {
+    NO_UNROLL for (int64_t row = is_routed ? 0 : begin, last_place = 0; row < end; row++) {
         int expert = expert_of(node, row);
-        int64_t place = places[larger(0, expert)]++;
+        int64_t place = is_routed ? places[larger(0, expert)]++ : row;
         if (row < begin) continue;
-        routing->rows[place] = (SortedRow){(uint16_t)row, expert >= 0};
+        routing->rows[place] = (SortedRow){(uint32_t)row, expert >= 0};
         const float *x = input_of(node, row);
         NO_UNROLL for (int64_t at = 0; at < width; at += SPAN) {
             char *to = inputs + (at / SPAN * rows + place) * input_size(format);
@@ -164,6 +167,19 @@ INLINE int64_t first_panel(int64_t task, int64_t panels, int64_t threads) {
     return panels - left + divided * (task - round * threads) / threads;
 }
 
+/* Return the length of the runs in a multiplication without expert IDs. If a single matrix has fewer panels than there
+ * are threads, as in routers and hyper-connections, its rows are divided too. */
+INLINE int64_t run_length(const Tensor *node, int64_t panels, int64_t threads) {
+    if (planes_of(node->src[0]) > 1) return node->ne[1];
+    return panels < threads ? round_up(rows_of(node), threads * ROWS) / threads : rows_of(node);
+}
+
+INLINE Run run_at(const Tensor *node, const Routing *routing, int64_t length, int64_t index) {
+    if (node->src[2]) return routing->runs[index];
+    int64_t matrix = planes_of(node->src[0]) > 1 ? matrix_of_plane(node, index) : 0, begin = index * length;
+    return (Run){(int32_t)matrix, (int32_t)begin, (int32_t)smaller(begin + length, rows_of(node))};
+}
+
 KERNEL(multiply) {
     if (thread >= call->most_threads) return;
     const Tensor *node = call->node, *weights = node->src[0];
@@ -177,20 +193,22 @@ KERNEL(multiply) {
     };
     Workspace *space = (Workspace *)((char *)call->scratch + product_scratch(weights->type, p.width, p.rows, thread));
     int64_t row_size = bytes_in(format, p.width), workers = smaller(threads, call->most_threads);
-    int64_t in_a_run = round_up(p.height, PANEL) / PANEL, panels = routing->run_count * in_a_run;
+    int64_t in_a_run = round_up(p.height, PANEL) / PANEL, length = run_length(node, in_a_run, workers);
+    int64_t runs = node->src[2] ? routing->run_count : (p.rows + length - 1) / length, panels = runs * in_a_run;
 
     for (int64_t task; (task = take(call, ROUNDS * workers, threads)) >= 0;) {
         int64_t first = first_panel(task, panels, workers), output = first % in_a_run * PANEL;
-        const Run *run = routing->runs + first / in_a_run;
+        int64_t index = first / in_a_run;
+        Run run = run_at(node, routing, length, smaller(index, runs - 1)); /* The last tasks may be empty. */
         for (int64_t left = first_panel(task + 1, panels, workers) - first; left > 0; left--, output += PANEL) {
             if (output >= p.height) {
                 output = 0;
-                run++;
+                run = run_at(node, routing, length, ++index);
             }
-            int64_t first_row = run->expert * round_up(p.height, PACKED_ROWS) + output;
+            int64_t first_row = run.matrix * round_up(p.height, PACKED_ROWS) + output;
             const uint8_t *panel = (const uint8_t *)call->operand + first_row * row_size;
-            for (int64_t place = run->begin; place < run->end; place += BATCH)
-                multiply_panel(&p, panel, output, place, smaller(BATCH, run->end - place), space);
+            for (int64_t place = run.begin; place < run.end; place += BATCH)
+                multiply_panel(&p, panel, output, place, smaller(BATCH, run.end - place), space);
         }
     }
 }

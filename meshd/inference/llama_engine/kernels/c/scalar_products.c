@@ -4,6 +4,7 @@
  * too slow to serve a model.
  */
 #include "formats/formats.h"
+#include "planes.h"
 
 static float scale_of(const Format *format, Block block, int i) {
     float d = format->scale ? format->scale(block, i) : half_at(block.bytes + format->head_at);
@@ -61,12 +62,16 @@ EXPORT int64_t product_scratch(UNUSED int type, UNUSED int64_t width, UNUSED int
 
 KERNEL(quantize) { (void)call, (void)thread, (void)threads; }
 
-/* Compute column `output` for all rows routed to `expert`. The column's weights start at `block`. */
-static void multiply_rows(const Tensor *node, int expert, int64_t output, Block block) {
+static int64_t matrix_of_row(const Tensor *node, int64_t row) {
+    return node->src[2] ? expert_of(node, row) : matrix_of_plane(node, row / node->ne[1]);
+}
+
+/* Compute column `output` for all rows that use `matrix`. The column's weights start at `block`. */
+static void multiply_rows(const Tensor *node, int64_t matrix, int64_t output, Block block) {
     const Format *format = format_of(node->src[0]->type);
     int64_t width = node->src[0]->ne[0], height = node->src[0]->ne[1];
     float *out = (float *)node->data + output;
-#define EACH_ROW for (int64_t row = 0; row < rows_of(node); row++) if (expert_of(node, row) == expert)
+#define EACH_ROW for (int64_t row = 0; row < rows_of(node); row++) if (matrix_of_row(node, row) == matrix)
     EACH_ROW out[row * height] = format->values == 1 ? float_dot(format, block, input_of(node, row), width) : 0;
     for (int64_t at = 0; format->values > 1 && at < width; at += format->values, block.bytes += format->size) {
         Weight weights[SPAN];
@@ -81,9 +86,9 @@ KERNEL(multiply) {
     int64_t height = weights->ne[1], row_size = bytes_in(format_of(weights->type), weights->ne[0]);
     FOR_SHARE(output, height) {
         for (int64_t row = 0; row < rows_of(node); row++) ((float *)node->data)[row * height + output] = NAN;
-        for (int expert = 0; expert < weights->ne[2]; expert++) {
-            int64_t at = (expert * round_up(height, PACKED_ROWS) + output) * row_size;
-            multiply_rows(node, expert, output, (Block){(const uint8_t *)call->operand + at, call->grid});
+        for (int64_t matrix = 0; matrix < planes_of(weights); matrix++) {
+            int64_t at = (matrix * round_up(height, PACKED_ROWS) + output) * row_size;
+            multiply_rows(node, matrix, output, (Block){(const uint8_t *)call->operand + at, call->grid});
         }
     }
 }
