@@ -39,6 +39,7 @@ from meshd.inference.llama_engine.ggml import (
 from meshd.inference.llama_engine.gpu.split import GpuSplit
 from meshd.inference.llama_engine.graph.node_limit import raise_graph_node_limit
 from meshd.inference.llama_engine.graph.passes import Evaluator, GraphPart, Pass
+from meshd.inference.llama_engine.graph.program import Program
 from meshd.inference.llama_engine.graph.runner import GraphRunner, Rules
 from meshd.inference.llama_engine.graph.tap import GraphTap
 from meshd.inference.llama_engine.kernels.native import Kernels, kernels_for
@@ -378,13 +379,26 @@ class Context:
         The last layer computes only the rows that are flagged in ``wanted``. If the KV cache is full, this returns None
         and changes nothing.
         """
+        return self._evaluator.run(what, part, rows, self._begin(what, wanted))
+
+    def program(self, what: Pass, part: GraphPart, wanted: list[bool]) -> Program:
+        """Begin a forward pass like `run`, and return the program that the caller must run to compute it.
+
+        The context must have a ``backend`` and enough free KV cells. Raises EngineFailed otherwise.
+        """
+        program = self._runner.program(what, part, self._begin(what, wanted)) if self._runner else None
+        if program is None:
+            raise EngineFailed(f"llama.cpp did not build a graph for {len(wanted)} rows")
+        return program
+
+    def _begin(self, what: Pass, wanted: list[bool]) -> Callable[[], bool]:
+        """Prepare for a forward pass, and return the function that submits its batch to llama.cpp."""
         if what.joined != self._joined:
             self._joined = what.joined
             lib.llama_set_causal_attn(self._handle, not what.joined)
         if self._windows:
             self._windows.begin(what.sequences, what.positions, wanted)
-        process = partial(self._process, what.sequences, what.positions, wanted, what.tokens)
-        return self._evaluator.run(what, part, rows, process)
+        return partial(self._process, what.sequences, what.positions, wanted, what.tokens)
 
     def _process(self, sequences: list[int], positions: list[int], wanted: list[bool], tokens: Sequence[int]) -> bool:
         batch = self._batch

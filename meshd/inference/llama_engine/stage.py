@@ -67,6 +67,9 @@ from meshd.vocabulary import MB, LayerRange
 
 # On the CPU, prefill uses batches of this many tokens for MoE models and for weights streamed from disk.
 _BULK_PREFILL_ROWS: Final = 256
+# With sparse attention on the CPU, a prefill batch shrinks towards one block so that its tokens times the cached tokens
+# stay below this number. Indexer scores and masks take about ten bytes for each such pair.
+_MAX_PREFILL_PAIRS: Final = 1 << 24
 DECODE_BATCH_SIZES: Final = (MAX_DECODE_ROWS, 7, 3, 1)
 """The candidate decode batch sizes, of which the first batch-invariant one is used.
 
@@ -411,7 +414,8 @@ class LlamaStage:
     def _passes(self, items: Sequence[Item], *, bulk: bool = False) -> Iterator[list[Item]]:
         """Split ``items`` into forward passes. Each prefill block gets its own pass, and decode tokens are batched evenly."""
         if self._can_batch_all(items):
-            yield from _in_equal_passes([item for item in items if item.n], self._max_prefill_rows())
+            most_rows = self._max_prefill_rows(max((item.start for item in items), default=0))
+            yield from _in_equal_passes([item for item in items if item.n], most_rows)
             return
         answers = []
         for whole in items:
@@ -431,10 +435,16 @@ class LlamaStage:
             # with different token counts. A purely recurrent model is never batched, because llama.cpp also splits
             # sessions whose sequence ids are not consecutive.
             for answer in answers:
-                if answer.n > 1 or not self.plan.shares_passes:
+                if answer.n > 1 or not self._batches_sessions:
                     yield from _in_equal_passes([answer], self.answer_rows)
-            answers = [answer for answer in answers if answer.n == 1 and self.plan.shares_passes]
+            answers = [answer for answer in answers if answer.n == 1 and self._batches_sessions]
         yield from _in_equal_passes(answers, self.answer_rows)
+
+    @property
+    def _batches_sessions(self) -> bool:
+        """Whether a recurrent model may decode one token for each of several sessions in one pass."""
+        runs_in_lockstep = self.plan.own_caches and self.batch_invariant and self.disk is None
+        return self.plan.shares_passes or runs_in_lockstep
 
     def _can_batch_all(self, items: Sequence[Item]) -> bool:
         """Whether all ``items`` can be batched together in large passes, without separating prefill from decode."""
@@ -443,13 +453,21 @@ class LlamaStage:
         has_images = any(item.spans for item in items)
         return bool(self.bulk_rows) and needs_no_checkpoints and has_few_logits and not has_images
 
-    def _max_prefill_rows(self) -> int:
-        """Return the largest prefill batch size in tokens.
+    def _max_prefill_rows(self, start: int) -> int:
+        """Return the largest prefill batch size in tokens, for a batch that begins at position ``start``.
 
-        This is `bulk_rows`, or a single block if the stage streams from disk and lacks the memory for a larger batch.
+        This is `bulk_rows`, unless such a batch would take too much memory. That happens with very long contexts, and
+        if the stage streams from disk with a small budget.
         """
         is_cramped = self.disk is not None and self._weight_cache_bytes_for(self.bulk_rows) < 0
-        return PASS_ROWS if is_cramped else self.bulk_rows
+        if is_cramped:
+            return PASS_ROWS
+        if self.gpus or not self.plan.has_indexer:
+            return self.bulk_rows
+        # In a shared KV pool, the scores and masks have a column for the cells of all sessions.
+        cells = start if self.plan.own_caches else self._segments.first.kv.pool.used
+        blocks = max(1, _MAX_PREFILL_PAIRS // (max(cells, 1) * PASS_ROWS))
+        return min(blocks * PASS_ROWS, self.bulk_rows)
 
     def _bulk_passes(self, item: Item) -> Generator[list[Item], None, Item]:
         """Yield multi-block prefill passes and return the remainder of ``item``.
@@ -465,7 +483,7 @@ class LlamaStage:
         return item
 
     def _bulk_end(self, item: Item) -> int:
-        end = item.start + min(self._max_prefill_rows(), item.n)
+        end = item.start + min(self._max_prefill_rows(item.start), item.n)
         # On a GPU, a model without recurrent layers may end a batch at any position.
         if self.gpus and not self.plan.recurrent:
             return end if item.n > PASS_ROWS else item.start

@@ -72,14 +72,16 @@ class StagePlan:
     uncut: bool  # If true, the model cannot be sharded.
     pieces: tuple[LayerRange, ...]  # These are the smallest layer ranges that can run on their own.
     shares_passes: bool  # If true, a recurrent model may decode one token for each of several sessions in one batch.
-    # If true, exact decode must run one token at a time. The model uses a different graph for batches, and the short
-    # start-up test might miss the different rounding.
+    own_caches: bool  # If true, a llama.cpp context can hold only one session (`Survey.own_caches`).
+    # If true, exact decode with llama.cpp's kernels must run one token at a time. The model uses a different graph for
+    # batches, and the short start-up test might miss the different rounding.
     single_rows: bool
     # If true, a forward pass can skip layers, so any subrange can run without being loaded separately.
     skips_layers: bool
     edges: tuple[int, ...]  # The layers are split at these numbers into separately loaded segments.
     repacked: bool
     window: SlidingWindow | None  # This is set if any of the layers use a sliding window.
+    has_indexer: bool  # If true, the model scores all cached tokens to select some for sparse attention.
     expert_types: frozenset[str]
     has_further_weights: bool  # If true, the model has weights of a type outside `COMMON_TYPES`, in any layer.
     sessions: int  # The stage holds at most this many sessions at once.
@@ -151,11 +153,13 @@ def plan_stage(
         uncut=rules.uncut,
         pieces=pieces,
         shares_passes=shares_passes and not own_caches,
+        own_caches=own_caches,
         single_rows=own_caches or quirks.single_rows,
         skips_layers=skips_layers,
         edges=(layers.start, *sorted(inner_cuts), layers.end),
         repacked=_repacks(facts, mode),
         window=window if has_window else None,
+        has_indexer=bool(metadata.get(f"{facts.architecture}.attention.indexer.top_k")),
         expert_types=frozenset(kind for name, kind in facts.types.items() if _EXPERTS in name),
         has_further_weights=any(kind in GGUF and kind not in COMMON_TYPES for kind in facts.types.values()),
         sessions=sessions,

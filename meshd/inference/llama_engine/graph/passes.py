@@ -38,7 +38,8 @@ class Pass:
     tokens: Sequence[int] = ()  # Token ids are supplied only for layers that read them.
     rotary: bytes = b""
     joined: bool = False  # If true, the tokens of the batch attend to each other without a causal mask.
-    matmul: NodeRule | None = None  # In a decode pass, this can be a `MatmulPlan` that splits some of the matmuls.
+    # In a decode pass, this rule can split some of the matmuls (`MatmulPlan`) or batch them (`Lockstep`).
+    matmul: NodeRule | None = None
     dry: bool = False  # A dry pass only allocates KV cells, and its results are ignored.
     # This marks a dry pass whose state is inspected with `StateMap`. It computes nothing on the CPU, and finds the
     # caches' buffers on a GPU.

@@ -8,14 +8,20 @@ from dataclasses import replace
 from functools import cached_property, partial
 from typing import Final
 
+import numpy as np
+
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
 from meshd.inference.llama_engine.graph.cell_lists import CellLists, can_take_list
+from meshd.inference.llama_engine.graph.lockstep import Lockstep
+from meshd.inference.llama_engine.graph.matmul import MAX_DECODE_ROWS
 from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
+from meshd.inference.llama_engine.graph.program import Program
 from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.kv.inferred_format import WholeFormat, ids_in_planes, ids_to_planes
-from meshd.inference.llama_engine.kv.pool import Pool, PoolShape
+from meshd.inference.llama_engine.kv.pool import PASS_ROWS, Pool, PoolShape
 from meshd.inference.llama_engine.kv.recurrent import RecurrentKv
+from meshd.inference.llama_engine.kv.session_context import ONLY_SEQUENCE
 from meshd.inference.llama_engine.kv.state_fields import SAMPLE_IDS, SAMPLE_POSITIONS, StateSample, infer_fields
 from meshd.inference.llama_engine.kv.swapping_pool import SwappingPool
 from meshd.inference.llama_engine.library import Context
@@ -30,7 +36,11 @@ _MOVE_TOKENS: Final = 1024
 
 
 class SwappedKv(RecurrentKv):
-    """A KV cache that swaps one sequence at a time into the context."""
+    """A KV cache that swaps one sequence at a time into the context.
+
+    With meshd's kernels and weights in memory, concurrent sessions decode in contexts of their own. A pass may then
+    have one row for each of several sessions, provided that the kernels cover the whole model.
+    """
 
     pool: SwappingPool
 
@@ -39,10 +49,55 @@ class SwappedKv(RecurrentKv):
         # A restore assembles its sequence's state here, because llama.cpp can only load it whole.
         self._incoming: dict[int, Array] = {}
         self._ids: dict[int, array[int]] = {}  # Each sequence's token ids are kept for export. Unknown ones are 0.
+        backend = settings.backend
+        self._lockstep = Lockstep(backend) if backend and settings.kernels and not settings.disk else None
 
     def run(self, what: Pass, part: GraphPart, rows: Array, wanted: list[bool]) -> Array:
-        self._note_ids(what.sequences[0], what.positions[0], what.tokens or [0] * len(rows))
+        if self._lockstep and len(set(what.sequences)) > 1:
+            return self._run_batch(self._lockstep, what, part, rows, wanted)
+        sequence = what.sequences[0]
+        is_concurrent = self._lockstep and len(rows) <= MAX_DECODE_ROWS and self.pool.is_contended(sequence)
+        if is_concurrent and self.pool.provide_decode_context(sequence, len(rows), self._new_decode_context):
+            return self._begin_decode(what, part, wanted).run(rows)
+        self._note_ids(sequence, what.positions[0], what.tokens or [0] * len(rows))
         return super().run(what, part, rows, wanted)
+
+    def _run_batch(self, lockstep: Lockstep, what: Pass, part: GraphPart, rows: Array, wanted: list[bool]) -> Array:
+        """Run a pass in which each row belongs to a different session."""
+        rotary = np.frombuffer(what.rotary, np.int32).reshape(-1, len(rows))
+        passes = [
+            Pass(
+                sequences=[sequence],
+                positions=[what.positions[row]],
+                tokens=what.tokens[row : row + 1],
+                rotary=rotary[:, row].tobytes(),
+            )
+            for row, sequence in enumerate(what.sequences)
+        ]
+        inputs = np.split(rows, len(rows))
+        if not all(self.pool.provide_decode_context(each, 1, self._new_decode_context) for each in what.sequences):
+            return np.concatenate([self.run(own, part, inputs[row], [wanted[row]]) for row, own in enumerate(passes)])
+        programs = [
+            self._begin_decode(replace(own, matmul=lockstep), part, [wanted[row]]) for row, own in enumerate(passes)
+        ]
+        return lockstep.run(programs, inputs, partial(self._weights.rules, what))
+
+    def _begin_decode(self, what: Pass, part: GraphPart, wanted: list[bool]) -> Program:
+        """Append a session's tokens in its decode context, and return the program that computes them."""
+        n = len(wanted)
+        context = self.pool.select_decode_context(what.sequences[0], n)
+        self._note_ids(what.sequences[0], what.positions[0], what.tokens or [0] * n)
+        self.pool.added(what.sequences)
+        return context.program(replace(what, sequences=[ONLY_SEQUENCE] * n), part, wanted)
+
+    def _new_decode_context(self, cells: int) -> Context:
+        return self._context_maker(cells)(self.pool.context.model, rows=PASS_ROWS)
+
+    def close(self) -> None:
+        if self._lockstep:
+            self._lockstep.close()
+        self.pool.close_decode_contexts()
+        super().close()
 
     def share(self, source: int, sequence: int, tokens: int) -> None:
         super().share(source, sequence, tokens)
