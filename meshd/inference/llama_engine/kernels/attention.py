@@ -10,24 +10,14 @@ import ctypes
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Final
 
 import numpy as np
 
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor
 from meshd.inference.llama_engine.graph.cell_lists import LIST, MASKED, mask_of
+from meshd.inference.llama_engine.kernels.attention_work import AttentionWork
 from meshd.inference.llama_engine.kernels.native import Kernels, Scratch
-
-# One task, which is a thread's unit of work, handles at most this many attention queries.
-_MAX_TASK_QUERIES: Final = 96
-# `_MAX_TASK_SCORES` never shrinks a task below this many queries. A smaller task would spend more time reading the KV
-# cache than computing.
-_MIN_TASK_QUERIES: Final = 24
-# This limits the attention scores per task, unless the task is already down to `_MIN_TASK_QUERIES`.
-_MAX_TASK_SCORES: Final = 1 << 19
-# The kernel processes this many queries together. The value must match ``QUERIES`` in attention.c.
-_QUERIES_AT_ONCE: Final = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,19 +54,6 @@ def row_groups(visible: Array, cells: Array) -> Iterator[RowGroup]:
                 yield from row_groups(row[None], cells)
 
 
-class _Plan(ctypes.Structure):
-    """A mirror of the C struct ``AttentionPlan`` in kernels.h, from which the attention kernel reads its work plan."""
-
-    _fields_ = [
-        ("cells", ctypes.c_void_p),
-        ("sees", ctypes.c_void_p),
-        ("tasks", ctypes.c_void_p),
-        ("task_count", ctypes.c_int64),
-        ("scratch", ctypes.c_void_p),
-        ("scratch_size", ctypes.c_int64),
-    ]
-
-
 class AttentionPlan:
     """The attention kernel's work plan for ``node``, shared by all nodes with the same `key_of`.
 
@@ -85,18 +62,10 @@ class AttentionPlan:
 
     def __init__(self, node: GgmlTensor, kernels: Kernels, scratch: Scratch, threads: int) -> None:
         self._node = node
-        self._kernels = kernels
-        self._scratch = scratch
-        self._threads = threads
         queries, keys, values = (node.source(index) for index in range(3))
-        _, self._rows, heads, self._lists = queries.ne
-        self._cache_heads = keys.ne[2]
-        self._group = heads // self._cache_heads
-        self._width = max(keys.ne[0], values.ne[0])
+        _, self._rows, _, self._lists = queries.ne
         self._cells = min(keys.ne[1], values.ne[1])
-        self._plan = _Plan()
-        self._arrays: tuple[Array, ...] = ()  # This keeps alive the arrays that the C struct points into.
-        self.address = ctypes.addressof(self._plan)
+        self.work = AttentionWork(node, kernels, scratch, threads)
 
     @staticmethod
     def key_of(node: GgmlTensor) -> tuple[object, ...]:
@@ -107,30 +76,17 @@ class AttentionPlan:
         """Make the plan from the current mask. Raises EngineFailed for a mask that does not fit the node."""
         cells: list[Array] = []
         sees: list[Array] = []
-        tasks: list[tuple[int, int]] = []
-        cell_count = query_count = scratch_size = 0
+        groups: list[tuple[int, int]] = []
+        cell_count = 0
         for group in self._groups():
-            queries = len(group.sees) * self._group
-            step = self._task_queries(queries, len(group.cells))
-            end = query_count + queries
-            tasks += [(begin, min(begin + step, end)) for begin in range(query_count, end, step)]
             cells.append(group.cells)
             sees.append(group.sees + cell_count)
-            scratch_size = max(scratch_size, self._kernels.attention_scratch(step, len(group.cells), self._width))
+            groups.append((len(group.sees), len(group.cells)))
             cell_count += len(group.cells)
-            query_count = end
-        self._arrays = (
-            np.concatenate(cells, dtype=np.int32),
-            np.concatenate(sees, dtype=np.int32),
-            np.array(tasks, np.int32),
-            self._scratch.of(scratch_size * self._threads),
-        )
-        if self._arrays[0].max(initial=0) >= self._cells:
+        listed = np.concatenate(cells, dtype=np.int32)
+        if listed.max(initial=0) >= self._cells:
             raise EngineFailed("llama.cpp lists a cell that its cache does not have")
-        plan = self._plan
-        plan.cells, plan.sees, plan.tasks, plan.scratch = (array.ctypes.data for array in self._arrays)
-        plan.task_count = len(tasks)
-        plan.scratch_size = scratch_size
+        self.work.assign(listed, np.concatenate(sees, dtype=np.int32), groups)
 
     def _groups(self) -> Iterator[RowGroup]:
         mask = mask_of(self._node)
@@ -151,10 +107,3 @@ class AttentionPlan:
         listed = self._node.source(LIST)
         memory = (ctypes.c_char * (listed.nb[1] * listed.ne[1])).from_address(listed.data)
         return np.ndarray(listed.ne[1::-1], np.int32, memory, strides=listed.nb[1::-1])
-
-    def _task_queries(self, queries: int, cells: int) -> int:
-        """Return the number of queries per task, chosen so that tasks are about equal and every thread gets one."""
-        most = min(max(_MAX_TASK_SCORES // max(cells, 1), _MIN_TASK_QUERIES), _MAX_TASK_QUERIES)
-        tasks = max(-(-queries // most), -(-self._threads // (self._cache_heads * self._lists)))
-        step = -(-queries // tasks)
-        return step + -step % _QUERIES_AT_ONCE if step > _MIN_TASK_QUERIES else step

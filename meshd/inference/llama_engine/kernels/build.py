@@ -66,7 +66,7 @@ _CPU_FLAGS: Final = {
 _SYSTEMS: Final = {"linux": ("linux-none", ".so"), "darwin": ("macos.11.0", ".dylib"), "win32": ("windows-gnu", ".dll")}
 _COMMON_SOURCES: Final = ("operators.c", "cache.c", "noise.c", "fingerprint.c")
 # These are the source files of the optimised SIMD kernels.
-TUNED: Final = ("products.c", "attention.c", "node_filter.c", *_COMMON_SOURCES)
+TUNED: Final = ("products.c", "attention.c", "attention_split.c", "node_filter.c", *_COMMON_SOURCES)
 # These are the source files of the scalar reference kernels.
 SCALAR: Final = ("scalar_products.c", "scalar_attention.c", *_COMMON_SOURCES)
 # These compiler flags keep floating-point results identical on all targets.

@@ -80,7 +80,7 @@ class GraphCalls(NodeRule):
         if kernel == ROPE:
             return self._rope(node)
         if kernel == ATTENTION:
-            return [self._call(ATTENTION, node, self._plan(node).address)]
+            return [self._plan(node).work.call(node)]
         return [self._call(kernel, node)]
 
     def interrupt(self) -> None:

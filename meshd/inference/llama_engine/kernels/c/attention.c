@@ -8,14 +8,10 @@
  * Queries, scores and results have one row per query, and are stored in consecutive *panels* of PANEL columns. All
  * strides are therefore constants, and the scores of a long context are written once and read once, sequentially.
  */
+#include "attention_task.h"
 #include "dots.h"
 
 enum {
-    PANEL = 64,              /* A panel covers this many positions or dimensions. */
-    QUERIES = 6,             /* The float accumulators of this many queries fit in registers. */
-    FEW_QUERIES = 4,         /* This many fit if registers are also needed to decode the cache's type. */
-    VECTORS = REGISTERS / 8, /* Each query has this many accumulator vectors. */
-    STRIP = VECTORS * LANES,
     AHEAD_BYTES = 4096,      /* Keys are prefetched this far ahead. */
     PADDING = 4 * PANEL,     /* These extra cells at the end allow whole panels and prefetching. */
 };
@@ -24,7 +20,6 @@ enum {
 #define EACH(i, count) UNROLL for (int i = 0; i < (count); i++)
 
 typedef int8_t lane_bytes __attribute__((vector_size(LANES)));
-typedef uint64_t longs __attribute__((vector_size(4 * LANES)));
 
 /* One block of a query, quantised to 8 bits. `start` cancels the offset that BYTE_BIAS adds to its dot product. */
 typedef struct { int8_t bytes[Q8_VALUES]; float scale; int32_t start; } QueryBlock;
@@ -32,36 +27,19 @@ typedef struct { int8_t bytes[Q8_VALUES]; float scale; int32_t start; } QueryBlo
 /* A block of STRIP keys. A lane has four bytes of one key. */
 typedef struct { words fours[Q8_VALUES / 4][VECTORS]; uint16_t scales[VECTORS][LANES]; } KeyBlock;
 
-/* The softmax state of one query, which attends to the task's cells [begin, end). The lanes are reduced after the last
- * panel. */
-typedef struct { floats tops; longs sums; float top, sink; int64_t begin, end; } Softmax;
-
-typedef struct {
-    int64_t queries, cells;
-    Softmax *softmax;
-    float *vectors;    /* This holds the queries, and later the results. */
-    float *scores;
-    void *strip;       /* This holds the keys or values being processed. */
-    const char **rows; /* These point to each cell's key, and later to its value. */
-} Task;
-
 EXPORT int64_t attention_scratch(int64_t queries, int64_t cells, int64_t width) {
     int64_t positions = round_up(cells, PANEL), dimensions = round_up(width, PANEL);
-    int64_t numbers = queries * (dimensions + positions) + STRIP * dimensions;
+    int64_t numbers = queries * (dimensions + positions) + STRIP * larger(dimensions, SPAN_CELLS);
     return round_up(queries * (int64_t)sizeof(Softmax), 64) + 4 * numbers + 8 * (positions + PADDING);
 }
 
-INLINE Task task_in(char *scratch, int64_t queries, int64_t cells, int64_t width) {
-    int64_t positions = round_up(cells, PANEL), dimensions = round_up(width, PANEL);
-    float *vectors = (float *)(scratch + round_up(queries * (int64_t)sizeof(Softmax), 64));
-    float *strip = vectors + queries * dimensions;
-    float *scores = strip + STRIP * dimensions;
-    return (Task){queries, cells, (Softmax *)scratch, vectors, scores, strip, (void *)(scores + queries * positions)};
-}
-
-/* &panels[query, column] */
-INLINE float *at(const Task *task, float *panels, int64_t query, uint64_t column) {
-    return panels + (column / PANEL * task->queries + query) * PANEL + column % PANEL;
+void place_task(Task *task, char *scratch) {
+    int64_t dimensions = round_up(larger(task->node->src[1]->ne[0], task->node->src[2]->ne[0]), PANEL);
+    task->softmax = (Softmax *)scratch;
+    task->vectors = (float *)(scratch + round_up(task->queries * (int64_t)sizeof(Softmax), 64));
+    task->strip = task->vectors + task->queries * dimensions;
+    task->scores = (float *)task->strip + STRIP * larger(dimensions, SPAN_CELLS);
+    task->rows = (void *)(task->scores + task->queries * round_up(task->cells, PANEL));
 }
 
 /* Point the task's rows at one KV head of a cache. The padding rows repeat the last cell. */
@@ -220,16 +198,18 @@ INLINE void exponentials(floats x[4]) {
     EACH(v, 4) x[v] = series[v] * power[v];
 }
 
-/* Replace the scores of the panel at `first` by unnormalised softmax weights, and accumulate their sum. */
-APART void weigh(const Task *task, int64_t first) {
+/* Store the unnormalised softmax weights of the panel at `first` of `scores` in the task's own scores, which may be the
+ * same memory, and accumulate their sum. */
+APART void weigh(const Task *task, const float *scores, int64_t first) {
+    const float *given = scores + first * task->queries;
     float *own = at(task, task->scores, 0, first);
     int64_t queries = task->queries;
     for (Softmax *softmax = task->softmax, *end = softmax + queries; softmax < end; softmax++)
-        NO_UNROLL for (int j = 0; j < PANEL; j += 4 * LANES, own += 4 * LANES) {
+        NO_UNROLL for (int j = 0; j < PANEL; j += 4 * LANES, own += 4 * LANES, given += 4 * LANES) {
             floats x[4];
             words units[4];
-            EACH(line, LANES / 4) __builtin_prefetch(own + queries * PANEL + 16 * line, 0, 2);
-            EACH(v, 4) x[v] = LOAD(floats, own + v * LANES) - softmax->top;
+            EACH(line, LANES / 4) __builtin_prefetch(given + queries * PANEL + 16 * line, 0, 2);
+            EACH(v, 4) x[v] = LOAD(floats, given + v * LANES) - softmax->top;
             exponentials(x);
             EACH(v, 4) STORE(own + v * LANES, x[v]);
             EACH(v, 4) units[v] = (words)__builtin_convertvector(x[v] * 0x1p30f, ints);
@@ -265,17 +245,27 @@ INLINE void read_value(int type, const char **rows, uint64_t d, int count, float
         }
 }
 
+INLINE void convert_rows(int type, const char **rows, int64_t count, int64_t d, int64_t width, floats *strip) {
+    UNROLL_TWICE for (int64_t j = 0; j < count; j++)
+        EACH(part, STRIP / 16) {
+            floats *out = strip + j * VECTORS + part * 16 / LANES;
+            read_value(type, rows + j, smaller(d + 16 * part, width - 16), 16 / LANES, out);
+        }
+}
+
+/* Fill the strip with `count` values as [position, dimension], padded by repeating the last dimensions. */
+APART void convert_strip(const Task *task, int64_t first, int64_t count, int64_t d) {
+    const Tensor *v = task->node->src[2];
+    if (v->type == F16) convert_rows(F16, task->rows + first, count, d, v->ne[0], task->strip);
+    else convert_rows(Q8_0, task->rows + first, count, d, v->ne[0], task->strip);
+}
+
 /* Accumulate the values for many queries, converting them to floats only once. */
-INLINE void add_for_many(const Task *task, int type, int64_t first, int64_t count, int64_t width) {
-    const char **rows = task->rows + first;
-    floats *strip = task->strip; /* The layout is [position, dimension], padded by repeating the last dimensions. */
+static void add_for_many(const Task *task, int64_t first, int64_t count, int64_t width) {
+    const float *weights = at(task, task->scores, 0, first);
     for (int64_t d = 0; d < width; d += STRIP) {
-        UNROLL_TWICE for (int64_t j = 0; j < count; j++)
-            EACH(part, STRIP / 16) {
-                floats *out = strip + j * VECTORS + part * 16 / LANES;
-                read_value(type, rows + j, smaller(d + 16 * part, width - 16), 16 / LANES, out);
-            }
-        accumulate(at(task, task->vectors, 0, d), at(task, task->scores, 0, first), strip, count, 0, task->queries);
+        convert_strip(task, first, count, d);
+        accumulate(at(task, task->vectors, 0, d), weights, task->strip, count, 0, task->queries);
     }
 }
 
@@ -300,7 +290,7 @@ INLINE void add_for_few(const Task *task, int type, int64_t first, int64_t count
 /* Add the weighted values of the panel at `first` to the results. */
 INLINE void add_values(const Task *task, int type, int64_t first, int64_t width) {
     int64_t count = smaller(PANEL, round_up(task->cells - first, 4));
-    if (task->queries > FEW_QUERIES || width % Q8_VALUES) add_for_many(task, type, first, count, width);
+    if (task->queries > FEW_QUERIES || width % Q8_VALUES) add_for_many(task, first, count, width);
     else if (task->queries == 4) add_for_few(task, type, first, count, width, 4);
     else if (task->queries == 3) add_for_few(task, type, first, count, width, 3);
     else if (task->queries == 2) add_for_few(task, type, first, count, width, 2);
@@ -310,70 +300,92 @@ INLINE void add_values(const Task *task, int type, int64_t first, int64_t width)
 APART void add_halves(const Task *task, int64_t first, int64_t width) { add_values(task, F16, first, width); }
 APART void add_bytes(const Task *task, int64_t first, int64_t width) { add_values(task, Q8_0, first, width); }
 
+/* ---- Spans of values ---- */
+
+void weigh_span(const Task *task, const float *scores) {
+    locate(task, task->node->src[2], task->head, task->plan->cells + task->begin);
+    for (int64_t first = 0; first < task->cells; first += PANEL) weigh(task, scores, first);
+}
+
+void convert_values(const Task *task, int64_t d) { convert_strip(task, 0, round_up(task->cells, 4), d); }
+
+void add_converted(const Task *task, float *sums, int64_t query, int64_t count, int fresh) {
+    for (int64_t first = 0; first < larger(task->cells, 1); first += PANEL) {
+        const floats *values = (const floats *)task->strip + first * VECTORS;
+        int64_t depth = smaller(PANEL, round_up(task->cells - first, 4));
+        accumulate(sums, at(task, task->scores, query, first), values, depth, fresh && first == 0, count);
+    }
+}
+
 /* ---- Tasks ---- */
 
-static void score_keys(const Task *task, const Tensor *k, float cap) {
+/* The row and the attention head of a query. */
+typedef struct { int32_t row, head; } Query;
+
+INLINE Query query_of(const Task *task, int64_t i) {
+    int32_t group = (int32_t)task->node->src[0]->ne[2] / (int32_t)task->node->src[1]->ne[2];
+    int32_t number = (int32_t)(task->first_query + i);
+    return (Query){number / group, (int32_t)task->head * group + number % group};
+}
+
+Task task_of(const Tensor *node, const AttentionPlan *plan, const int32_t queries[2], int64_t head, char *scratch) {
+    Task task = {node, plan, head, queries[0], queries[1] - queries[0], .begin = INT32_MAX};
+    int64_t end = 0;
+    NO_UNROLL for (int64_t row = query_of(&task, 0).row; row <= query_of(&task, task.queries - 1).row; row++) {
+        task.begin = smaller(task.begin, plan->sees[row][0]);
+        end = larger(end, plan->sees[row][1]);
+    }
+    task.cells = end - task.begin;
+    place_task(&task, scratch);
+    return task;
+}
+
+void score_keys(const Task *task) {
+    const Tensor *node = task->node, *q = node->src[0], *k = node->src[1], *sinks = node->src[4];
+    int32_t rows = (int32_t)q->ne[1];
+    for (int64_t i = 0; i < task->queries; i++) {
+        Query query = query_of(task, i);
+        const int32_t *sees = task->plan->sees[query.row];
+        float sink = sinks ? ((const float *)sinks->data)[query.head] : -INFINITY;
+        task->softmax[i] = (Softmax){splat(-INFINITY), {0}, 0, sink, sees[0] - task->begin, sees[1] - task->begin};
+        const float *vector = row_at(q, query.row % rows, query.head, query.row / rows);
+        read_query(task, k->type, i, vector, k->ne[0], node->params[0].real);
+    }
+    locate(task, k, task->head, task->plan->cells + task->begin);
     int64_t ahead = AHEAD_BYTES / head_bytes(k->type, k->ne[0]) + LANES;
     for (int64_t first = 0; first < task->cells; first += PANEL) {
         for (int64_t j = first; j < smaller(first + PANEL, task->cells); j += STRIP)
             (k->type == F16 ? score_halves : score_bytes)(task, j, k->ne[0], ahead);
-        finish_scores(task, first, cap);
-    }
-    for (Softmax *softmax = task->softmax; softmax < task->softmax + task->queries; softmax++) {
-        float top = maximum((const float *)&softmax->tops, LANES, softmax->sink);
-        softmax->top = top == -INFINITY ? 0 : top;
+        finish_scores(task, first, node->params[2].real);
     }
 }
 
-static void sum_values(const Task *task, const Tensor *v) {
+static void sum_values(const Task *task) {
+    const Tensor *v = task->node->src[2];
+    locate(task, v, task->head, task->plan->cells + task->begin);
     int64_t results = task->queries * round_up(v->ne[0], PANEL);
     for (int64_t i = 0; i < results; i += LANES) STORE(task->vectors + i, (floats){0});
     for (int64_t first = 0; first < task->cells; first += PANEL) {
-        weigh(task, first);
+        weigh(task, task->scores, first);
         (v->type == F16 ? add_halves : add_bytes)(task, first, v->ne[0]);
     }
 }
 
-static void attend_task(const Tensor *node, const AttentionPlan *plan, int64_t number, char *scratch) {
-    const Tensor *q = node->src[0], *k = node->src[1], *v = node->src[2], *sinks = node->src[4];
-    const int32_t *range = plan->tasks[number % plan->task_count];
-    int64_t cache_head = number / plan->task_count;
-    int32_t group = (int32_t)(q->ne[2] / k->ne[2]), rows = (int32_t)q->ne[1], queries = range[1] - range[0];
-#define ROW(i) ((range[0] + (i)) / group)
-#define HEAD(i) (cache_head * group + (range[0] + (i)) % group)
-
-    int64_t begin = INT32_MAX, end = 0;
-    for (int64_t row = ROW(0); row <= ROW(queries - 1); row++) {
-        begin = smaller(begin, plan->sees[row][0]);
-        end = larger(end, plan->sees[row][1]);
-    }
-    Task task = task_in(scratch, queries, end - begin, larger(k->ne[0], v->ne[0]));
-    for (int32_t i = 0; i < queries; i++) {
-        const int32_t *sees = plan->sees[ROW(i)];
-        float sink = sinks ? ((const float *)sinks->data)[HEAD(i)] : -INFINITY;
-        task.softmax[i] = (Softmax){splat(-INFINITY), {0}, 0, sink, sees[0] - begin, sees[1] - begin};
-        read_query(&task, k->type, i, row_at(q, ROW(i) % rows, HEAD(i), ROW(i) / rows), k->ne[0], node->params[0].real);
-    }
-
-    locate(&task, k, cache_head, plan->cells + begin);
-    score_keys(&task, k, node->params[2].real);
-    locate(&task, v, cache_head, plan->cells + begin);
-    sum_values(&task, v);
-
-    for (int32_t i = 0; i < queries; i++) {
-        float *result = row_at(node, HEAD(i), ROW(i) % rows, ROW(i) / rows);
+void write_results(const Task *given) {
+    const Task task = *given; /* The compiler knows that the stores below cannot change a copy. */
+    int32_t rows = (int32_t)task.node->src[0]->ne[1];
+    for (int64_t i = 0, width = task.node->ne[0]; i < task.queries; i++) {
+        Query query = query_of(&task, i);
+        float *result = row_at(task.node, query.head, query.row % rows, query.row / rows);
         floats factor = splat(factor_of(task.softmax + i));
-        for (int64_t d = 0; d < v->ne[0]; d += LANES)
+        for (int64_t d = 0; d < width; d += LANES)
             STORE(result + d, fused_lanes(LOAD(floats, at(&task, task.vectors, i, d)), factor, (floats){0}));
     }
-#undef ROW
-#undef HEAD
 }
 
-KERNEL(attend) {
-    const AttentionPlan *plan = call->operand;
-    if (thread >= call->most_threads) return;
-    int64_t count = plan->task_count * call->node->src[1]->ne[2];
-    for (int64_t task; (task = take(call, count, threads)) >= 0;)
-        attend_task(call->node, plan, task, plan->scratch + thread * plan->scratch_size);
+void attend_task(const Task *task) {
+    score_keys(task);
+    for (int64_t i = 0; i < task->queries; i++) start_sums(task->softmax + i, top_of(task->softmax + i));
+    sum_values(task);
+    write_results(task);
 }

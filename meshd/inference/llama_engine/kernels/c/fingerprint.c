@@ -1,5 +1,6 @@
 /* This self-test runs every kernel on synthetic inputs of irregular shapes, and hashes the results. Every build must
  * produce the same hash as the scalar build. */
+#include "attention_split.h"
 #include "fingerprint.h"
 #include "formats/format.h"
 
@@ -110,6 +111,22 @@ RARELY_RUN static Tensor *cache(Trial *trial, int type, int64_t width, int64_t c
     return t;
 }
 
+/* Turn the plan's last task into one split per KV head, with spans of different lengths. */
+RARELY_RUN static SplitPlan *split_last_task(Trial *trial, AttentionPlan *plan, int64_t heads, int64_t cells) {
+    const int32_t *task = plan->tasks[--plan->task_count];
+    Split *splits = allocate(trial, heads * (int64_t)sizeof *splits);
+    CellSpan *spans = allocate(trial, heads * cells * (int64_t)sizeof *spans);
+    int64_t count = 0;
+    for (int32_t head = 0; head < heads; head++) {
+        splits[head] = (Split){{task[0], task[1]}, head, allocate(trial, plan->scratch_size), {0}};
+        for (int32_t first = 0, length = head ? 64 : 128; first < cells; first += length)
+            spans[count++] = (CellSpan){head, first, first + length};
+    }
+    SplitPlan *shared = allocate(trial, sizeof *shared);
+    *shared = (SplitPlan){splits, spans, spans, count, count, .patience = 0};
+    return shared;
+}
+
 RARELY_RUN static void try_attention(Trial *trial, int type, int64_t rows, int64_t group, int64_t width, float cap) {
     int64_t heads = 2, cells = rows + 90;
     Tensor *node = tensor(trial, F32, width, heads * group, rows);
@@ -128,7 +145,7 @@ RARELY_RUN static void try_attention(Trial *trial, int type, int64_t rows, int64
         tasks[count][0] = (int32_t)at, tasks[count][1] = (int32_t)smaller(at + queries, rows * group);
     AttentionPlan plan = {list, (const int32_t (*)[2])sees, (const int32_t (*)[2])tasks, count,
                           allocate(trial, size * trial->threads), size};
-    run(trial, attend, node, &plan, NULL);
+    run(trial, attend, node, &plan, count > 1 ? split_last_task(trial, &plan, heads, cells) : NULL);
 }
 
 RARELY_RUN static void try_storing(Trial *trial, int64_t rows, int64_t width) {

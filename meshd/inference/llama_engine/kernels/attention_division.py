@@ -1,0 +1,139 @@
+"""Divides the work of one attention node among threads.
+
+A *query* is one attention head of one row, and a *task* is consecutive queries that share a session and a KV head. Each
+task reads all its keys and values, so more tasks mean more memory traffic. A prefill has enough tasks for every thread.
+A decode step has only one per KV head, so on a long context its tasks are *split* into spans of cells instead (see
+attention_split.c). The division never affects the results.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from meshd.inference.llama_engine.ggml import Array
+
+# These three values must match ``PANEL``, ``QUERIES`` and ``MOST_SPLIT_QUERIES`` in the C headers.
+PANEL_CELLS: Final = 64
+_QUERIES_AT_ONCE: Final = 6
+MAX_DECODE_QUERIES: Final = 128
+# A prefill task has at most this many queries.
+_MAX_PREFILL_QUERIES: Final = 96
+# A prefill task with fewer queries would spend more time reading the KV cache than computing.
+_MIN_PREFILL_QUERIES: Final = 24
+# This limits the attention scores of a prefill task, unless it is already down to `_MIN_PREFILL_QUERIES`.
+_MAX_PREFILL_SCORES: Final = 1 << 19
+# Reading a cell takes about as long as computing this many queries on it.
+_READ_COST: Final = 8
+# Tasks stay whole if no thread then gets more than this multiple of its share.
+_MAX_IMBALANCE: Final = 1.15
+# Keys with fewer elements per head stay in the CPU's caches, where rereading them costs less than a split.
+_MIN_SPLIT_ELEMENTS: Final = 1 << 19
+# Each thread gets about this many spans of keys, so that a faster core can take more of them.
+_KEY_SPANS_PER_THREAD: Final = 8
+# A span of values is long enough to repay fetching the sums from another core, and fits in the L2 cache.
+VALUE_SPAN_CELLS: Final = 256
+
+
+class HeadLayout(NamedTuple):
+    """The number of KV heads, the query heads per KV head, and the larger of the key and value widths."""
+
+    cache_heads: int
+    group: int
+    width: int
+
+
+class AttentionTask(NamedTuple):
+    """The queries ``[begin, end)`` of each KV head, which attend to at most ``cells`` cells."""
+
+    begin: int
+    end: int
+    cells: int
+
+    @property
+    def queries(self) -> int:
+        return self.end - self.begin
+
+    @property
+    def cost(self) -> int:
+        return (self.queries + _READ_COST) * max(self.cells, 1)
+
+    def divided(self, parts: int) -> list[AttentionTask]:
+        """Return at most ``parts`` tasks of about equal size that cover the same queries."""
+        step = -(-self.queries // parts)
+        if _MIN_PREFILL_QUERIES < step < _MAX_PREFILL_QUERIES:
+            step += -step % _QUERIES_AT_ONCE
+        starts = range(self.begin, self.end, step)
+        return [AttentionTask(begin, min(begin + step, self.end), self.cells) for begin in starts]
+
+
+@dataclass(frozen=True, slots=True)
+class TaskDivision:
+    """The tasks that one thread computes alone, and those that all threads share."""
+
+    whole: list[AttentionTask]
+    split: list[AttentionTask]
+
+
+def divide(heads: HeadLayout, groups: Sequence[tuple[int, int]], threads: int) -> TaskDivision:
+    """Return the tasks for consecutive groups of rows, each given as its numbers of rows and cells."""
+    undivided = []
+    end = 0
+    for rows, cells in groups:
+        undivided.append(AttentionTask(end, end + rows * heads.group, cells))
+        end += rows * heads.group
+    total = heads.cache_heads * sum(group.cost for group in undivided)
+    whole: list[AttentionTask] = []
+    long: list[AttentionTask] = []
+    for group in undivided:
+        own_threads = -(-threads * group.cost // total)
+        is_decode = _is_decode(group, heads, threads)
+        parts = -(-group.queries // (MAX_DECODE_QUERIES if is_decode else _prefill_queries(group.cells)))
+        has_enough_spans = 2 * parts * group.cells >= own_threads * VALUE_SPAN_CELLS
+        if is_decode and has_enough_spans and group.cells * heads.width >= _MIN_SPLIT_ELEMENTS:
+            long += group.divided(parts)
+        else:
+            whole += group.divided(max(parts, own_threads))
+    if not long or imbalance([task.cost for task in long + whole] * heads.cache_heads, threads) <= _MAX_IMBALANCE:
+        return TaskDivision(long + whole, [])
+    return TaskDivision(whole, long)
+
+
+def _is_decode(group: AttentionTask, heads: HeadLayout, threads: int) -> bool:
+    """Whether a group has so few rows that all its scores can be held at once, as a split requires."""
+    held_in_prefill = threads * _MIN_PREFILL_QUERIES
+    return group.queries == heads.group or group.queries * heads.cache_heads <= max(MAX_DECODE_QUERIES, held_in_prefill)
+
+
+def _prefill_queries(cells: int) -> int:
+    return min(max(_MAX_PREFILL_SCORES // max(cells, 1), _MIN_PREFILL_QUERIES), _MAX_PREFILL_QUERIES)
+
+
+def imbalance(costs: Sequence[int], threads: int) -> float:
+    """Return the busiest thread's work as a multiple of its share, if each free thread takes the next job."""
+    loads = [0] * threads
+    for cost in costs:
+        heapq.heapreplace(loads, loads[0] + cost)
+    return max(loads) * threads / sum(loads)
+
+
+def key_span_cells(cells: Sequence[int], threads: int) -> int:
+    """Return the length of a span of keys, given the number of cells of each split."""
+    panels = sum(cells) // (PANEL_CELLS * _KEY_SPANS_PER_THREAD * threads)
+    return PANEL_CELLS * max(panels, 2)
+
+
+def spans(cells: Sequence[int], length: int) -> Array:
+    """Cut each split's cells into spans, and return rows of (split, first cell, end) in the order of execution.
+
+    The splits take turns, so that threads rarely wait for each other.
+    """
+    counts = np.array(cells)
+    numbers, splits = np.nonzero(np.arange(0, counts.max(), length)[:, None] < counts)
+    firsts = numbers * length
+    table = np.stack([splits, firsts, np.minimum(firsts + length, counts[splits])], 1)
+    return table[np.argsort(firsts / counts[splits], kind="stable")].astype(np.int32)

@@ -1,0 +1,131 @@
+"""Lays out the tasks of `attention_division.py` and their scratch memory as the attention kernel reads them."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+
+from meshd.inference.llama_engine.ggml import Array, GgmlTensor
+from meshd.inference.llama_engine.kernels.attention_division import (
+    MAX_DECODE_QUERIES,
+    PANEL_CELLS,
+    VALUE_SPAN_CELLS,
+    HeadLayout,
+    divide,
+    key_span_cells,
+    spans,
+)
+from meshd.inference.llama_engine.kernels.native import Kernels, Scratch
+
+# This mirrors the C struct ``Split`` in attention_split.h.
+_SPLIT: Final = np.dtype([("queries", "i4", 2), ("head", "i8"), ("scratch", "u8"), ("tops", "u4", MAX_DECODE_QUERIES)])
+_NO_SPANS: Final = np.zeros((0, 3), np.int32)
+
+
+class _Plan(ctypes.Structure):
+    """A mirror of the C struct ``AttentionPlan`` in kernels.h."""
+
+    _fields_ = [
+        ("cells", ctypes.c_void_p),
+        ("sees", ctypes.c_void_p),
+        ("tasks", ctypes.c_void_p),
+        ("task_count", ctypes.c_int64),
+        ("scratch", ctypes.c_void_p),
+        ("scratch_size", ctypes.c_int64),
+    ]
+
+
+class _SplitPlan(ctypes.Structure):
+    """A mirror of the C struct ``SplitPlan`` in attention_split.h."""
+
+    _fields_ = [
+        ("splits", ctypes.c_void_p),
+        ("key_spans", ctypes.c_void_p),
+        ("value_spans", ctypes.c_void_p),
+        ("key_span_count", ctypes.c_int64),
+        ("value_span_count", ctypes.c_int64),
+        ("patience", ctypes.c_int64),
+        ("scored_spans", ctypes.c_int64),
+        ("finished_threads", ctypes.c_int64),
+        ("is_abandoned", ctypes.c_int64),
+    ]
+
+
+class AttentionWork:
+    """The kernel's work tables for attention nodes with the shapes of ``node``, on at most ``threads`` threads."""
+
+    def __init__(self, node: GgmlTensor, kernels: Kernels, scratch: Scratch, threads: int) -> None:
+        self._kernels = kernels
+        self._scratch = scratch
+        self._threads = threads
+        queries, keys, values = (node.source(index) for index in range(3))
+        self._heads = HeadLayout(keys.ne[2], queries.ne[2] // keys.ne[2], max(keys.ne[0], values.ne[0]))
+        self._plan = _Plan()
+        self.address = ctypes.addressof(self._plan)
+        self._split_plan = _SplitPlan()
+        self._groups: list[tuple[int, int]] = []
+        # The C structs point into the following arrays.
+        self._lists: tuple[Array, ...] = ()
+        self._memory: Array = None
+        self.tasks: Array = None
+        self.splits: Array = None
+        self.key_spans: Array = _NO_SPANS
+        self.value_spans: Array = _NO_SPANS
+
+    def call(self, node: GgmlTensor) -> GgmlTensor:
+        """Return the graph node that computes ``node``. Call `assign` before running it."""
+        return self._kernels.call("attend", node, self._threads, self.address, ctypes.addressof(self._split_plan))
+
+    def assign(self, cells: Array, sees: Array, groups: Sequence[tuple[int, int]]) -> None:
+        """Plan for row ``i`` to attend to ``cells[sees[i, 0] : sees[i, 1]]``.
+
+        Both arrays are contiguous int32, and may be filled at any time before the kernel runs. ``groups`` lists the
+        runs of rows that share cells: the number of rows, and an upper bound on the cells that they cover together.
+        """
+        self._lists = cells, sees
+        self._plan.cells = cells.ctypes.data
+        self._plan.sees = sees.ctypes.data
+        # Rounding lets consecutive decode steps reuse the tables.
+        rounded = [(rows, count + -count % PANEL_CELLS) for rows, count in groups]
+        if rounded != self._groups:
+            self._lay_out(rounded)
+            self._groups = rounded
+
+    def _lay_out(self, groups: Sequence[tuple[int, int]]) -> None:
+        division = divide(self._heads, groups, self._threads)
+        splits = [(task, head) for task in division.split for head in range(self._heads.cache_heads)]
+        cells = [task.cells for task, _ in splits]
+        key_cells = key_span_cells(cells, self._threads)
+        sizes = {(task.queries, task.cells) for task in division.whole}
+        sizes |= {(task.queries, max(key_cells, VALUE_SPAN_CELLS)) for task in division.split}
+        per_thread = max(self._bytes_for(*size) for size in sizes)
+        offsets = [per_thread * self._threads]
+        for task, _ in splits:
+            offsets.append(offsets[-1] + self._bytes_for(task.queries, task.cells))
+        self._memory = self._scratch.of(offsets.pop())
+
+        self.tasks = np.array([(task.begin, task.end) for task in division.whole], np.int32)
+        plan = self._plan
+        plan.tasks = self.tasks.ctypes.data
+        plan.task_count = len(self.tasks)
+        plan.scratch = self._memory.ctypes.data
+        plan.scratch_size = per_thread
+
+        placed = zip(splits, offsets, strict=True)
+        self.splits = np.array([(task[:2], head, plan.scratch + at, 0) for (task, head), at in placed], _SPLIT)
+        self.key_spans = spans(cells, key_cells) if splits else _NO_SPANS
+        self.value_spans = spans(cells, VALUE_SPAN_CELLS) if splits else _NO_SPANS
+        shared = self._split_plan
+        shared.splits = self.splits.ctypes.data
+        shared.key_spans = self.key_spans.ctypes.data
+        shared.value_spans = self.value_spans.ctypes.data
+        shared.key_span_count = len(self.key_spans)
+        shared.value_span_count = len(self.value_spans)
+        # A thread waits at most about as long as it would take to sum all values alone.
+        shared.patience = self._heads.width * sum(task.cost for task, _ in splits)
+
+    def _bytes_for(self, queries: int, cells: int) -> int:
+        return int(self._kernels.attention_scratch(queries, cells, self._heads.width))
