@@ -18,7 +18,8 @@ class RequestClock:
         self.expires = math.inf if request.deadline_s is None else now + request.deadline_s
         self.computed_at = now  # The stall timeout is measured from this time.
         self._request = request
-        self._token_at = now  # The pending token was first requested at this time.
+        self._advanced_at = now  # The last token or prefill chunk was completed at this time.
+        self._prefill_stall_s = 0.0  # This is the longest wait for a prefill chunk since a failover.
         self._tick_at = math.inf
 
     @property
@@ -38,11 +39,18 @@ class RequestClock:
         self.computed_at = now
 
     def next_token(self, now: float) -> None:
-        self._token_at = now
+        self._advanced_at = now
+        self._prefill_stall_s = 0.0
 
-    def token_ms(self, now: float) -> float:
-        """Return how long the pending token has taken."""
-        return (now - self._token_at) * 1000.0
+    def next_chunk(self, now: float, *, after_failover: bool) -> None:
+        """Record that a prefill chunk was completed."""
+        if after_failover:
+            self._prefill_stall_s = max(self._prefill_stall_s, now - self._advanced_at)
+        self._advanced_at = now
+
+    def failover_stall_ms(self, now: float) -> float:
+        """Return the longest wait for a prefill chunk since a failover, or for the token that has just arrived."""
+        return max(self._prefill_stall_s, now - self._advanced_at) * 1000.0
 
     def expect_tick(self, at: float) -> None:
         self._tick_at = at

@@ -387,6 +387,8 @@ class Session:
         if attempt is not None and not is_wide(reply):
             prompt_rows = confirmed - self._window.acked if self._window.is_in_prefill else 0
             self._timings.computed(attempt.route, reply.trail, prompt_rows)
+        if self._window.is_in_prefill and not reply.choices:
+            self._clock.next_chunk(now, after_failover=bool(self._current.swaps))
         self._window.confirm(confirmed, attempt)
         self._clock.reset_stall_timer(now)
         if attempt is self._current and not (attempt.dead or reply.choices):
@@ -465,7 +467,7 @@ class Session:
         self._learn(winner, reply, tokens, now)
         if self._request.guided:
             self._steps.guided = {winner.route[-1]: max(0, reply.end - len(reply.guess) - self._steps.prompt_len)}
-        recoveries = [recovery_of(swap, winner, self._clock.token_ms(now)) for swap in winner.swaps]
+        recoveries = [recovery_of(swap, winner, self._clock.failover_stall_ms(now)) for swap in winner.swaps]
         self.recoveries += recoveries
         self._rerouter.record_token(winner, now)
         losers = self._attempts.nodes - winner.nodes - self._rerouter.hiccups.home - self._handover.nodes

@@ -98,6 +98,23 @@ def test_a_stage_is_lost_in_a_prompt(how: str, victim: int, delay_s: float) -> N
     run(main)
 
 
+def test_the_stall_of_a_failover_in_a_prefill_is_the_time_without_progress() -> None:
+    async def main() -> None:
+        async with open_room() as room:
+            await three_stages(room, step_ms=300.0)
+            out = Outcome()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_ask_into, room, LONG * 3, out)
+                await trio.sleep(0.6)
+                _strike(room, "kill", 2)
+            (recovery,) = out.finished.recoveries
+            ttft_ms = out.finished.timings.ttft_ms
+            replay_ms = ttft_ms * recovery.replayed_tokens / len(LONG * 3)
+            assert 0 < replay_ms / 2 < recovery.stall_ms < ttft_ms / 4
+
+    run(main)
+
+
 def test_every_replica_in_turn() -> None:
     """A replacement that dies is replaced; a node that came back is used again."""
 
