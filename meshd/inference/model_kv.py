@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -12,7 +13,7 @@ from meshd.inference.engine import Engine
 from meshd.inference.engines import disk_working_bytes
 from meshd.inference.served import ServedModel
 from meshd.models.sizes.experts import missed_share
-from meshd.models.sizes.kv_budget import kv_bytes_for, states_bytes
+from meshd.models.sizes.kv_budget import RecurrentSpec, kv_bytes_for, kv_type_of, states_bytes, with_kv_type
 from meshd.planning.node_memory import MIN_POOL_GROWTH, RESERVED_ROWS, WORKING_ROWS, KvGrant, KvUse, divide_kv
 from meshd.vocabulary import LayerRange, ModelSpec
 
@@ -26,10 +27,17 @@ _TYPICAL_TOKENS: Final = 4096
 
 
 class ModelKv:
-    """Divides a model's KV budget between its in-memory engine and its engines that run from disk."""
+    """Divides a model's KV budget between its in-memory engine and its engines that run from disk.
 
-    def __init__(self, spec: ModelSpec, served: ServedModel) -> None:
+    ``surveyed_states`` are the sizes of recurrent states that ``spec`` counts as weights. An engine that runs from disk
+    has no budget for weights, so its states take KV memory.
+    """
+
+    def __init__(self, spec: ModelSpec, served: ServedModel, surveyed_states: Sequence[int] = ()) -> None:
         self._spec = spec
+        self._disk_spec = spec
+        if any(surveyed_states):
+            self._disk_spec = with_kv_type(RecurrentSpec.of(spec, surveyed_states), kv_type_of(spec))
         self._served = served
         self._kv_bytes = 0
         self._from_disk: list[Engine] = []
@@ -48,7 +56,7 @@ class ModelKv:
     def kv_bytes_from_disk(self, layers: LayerRange) -> int:
         """Return the KV budget for an engine that is about to run ``layers`` from disk."""
         tokens = self._common_tokens([layers])
-        _, (grant,) = self._grants([KvUse(self._cost(layers, tokens))], tokens)
+        _, (grant,) = self._grants([KvUse(_cost(self._disk_spec, layers, tokens))], tokens)
         return grant.kv_bytes
 
     def failover_bytes(self, tokens: int) -> int:
@@ -58,7 +66,7 @@ class ModelKv:
         needs the memory twice, once for the replicated cache and once for the resumed session.
         """
         tokens = min(self._spec.context, tokens + -tokens % _GROWTH_MARGIN_TOKENS + _GROWTH_MARGIN_TOKENS)
-        once_bytes = sum(kv_bytes_for(self._spec, engine.info.layers, tokens) for engine in self._served.engines)
+        once_bytes = sum(kv_bytes_for(self._spec_of(each), each.info.layers, tokens) for each in self._served.engines)
         more_bytes = disk_working_bytes(self._spec) if self._served.spares else once_bytes
         return int(MIN_POOL_GROWTH * once_bytes) + more_bytes
 
@@ -68,7 +76,7 @@ class ModelKv:
         The estimate assumes that a typical conversation's KV cache is in memory too.
         """
         pass_bytes = RESERVED_ROWS * WORKING_ROWS * 4 * self._spec.hidden_size
-        kept_bytes = self.kv_bytes_from_disk(layers) - self._cost(layers, _TYPICAL_TOKENS) - pass_bytes
+        kept_bytes = self.kv_bytes_from_disk(layers) - _cost(self._disk_spec, layers, _TYPICAL_TOKENS) - pass_bytes
         return missed_share(self._spec, layers, max(0, kept_bytes))
 
     async def share_with(self, engine: Engine) -> None:
@@ -111,7 +119,8 @@ class ModelKv:
             return _TYPICAL_TOKENS
 
         def total_bytes(tokens: int) -> int:
-            return sum(self._cost(layers, tokens) for layers in (own.info.layers, *from_disk))
+            own_bytes = _cost(self._spec, own.info.layers, tokens)
+            return own_bytes + sum(_cost(self._disk_spec, layers, tokens) for layers in from_disk)
 
         shared_bytes = self._kv_bytes - disk_working_bytes(self._spec)
         return max(_TYPICAL_TOKENS, bisect_right(range(1, self._spec.context + 1), shared_bytes, key=total_bytes))
@@ -126,9 +135,14 @@ class ModelKv:
     def _use(self, engine: Engine, tokens: int) -> KvUse:
         health = engine.health()
         info = engine.info
-        state_bytes = states_bytes(self._spec, info.layers, health.kv_total_bytes)
+        spec = self._spec_of(engine)
+        state_bytes = states_bytes(spec, info.layers, health.kv_total_bytes)
         used = health.kv_used_bytes, health.kv_held_bytes
-        return KvUse(self._cost(info.layers, tokens), *used, info.needed, state_bytes, health.kv_claimed_bytes)
+        return KvUse(_cost(spec, info.layers, tokens), *used, info.needed, state_bytes, health.kv_claimed_bytes)
 
-    def _cost(self, layers: LayerRange, tokens: int) -> int:
-        return max(1, kv_bytes_for(self._spec, layers, min(self._spec.context, tokens)))
+    def _spec_of(self, engine: Engine) -> ModelSpec:
+        return self._disk_spec if engine.info.from_disk else self._spec
+
+
+def _cost(spec: ModelSpec, layers: LayerRange, tokens: int) -> int:
+    return max(1, kv_bytes_for(spec, layers, min(spec.context, tokens)))

@@ -13,6 +13,7 @@ from meshd.inference.model_kv import REBALANCE_INTERVAL_S, ModelKv
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import compute
 from meshd.inference.worker.kv.ledger import LIVE_CHAT_TTL_S
+from meshd.models.gguf.architectures import PLANNED_STATES
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.sizes.experts import Experts, with_experts
 from meshd.models.sizes.kv_budget import kv_bytes_for
@@ -178,3 +179,12 @@ async def test_a_long_conversation_fits_both_engines_although_only_one_has_a_lar
     memory.resize(KV_BYTES)
     spare_bytes = memory.kv_bytes_from_disk(spare)
     assert kv_bytes_for(wide, spare, 100_000) <= spare_bytes <= KV_BYTES - kv_bytes_for(wide, own, 100_000)
+
+
+@virtual
+async def test_a_spare_gets_memory_for_the_states_that_resident_layers_count_as_weights():
+    gguf = replace(SPEC, dtype="Q8_0", hidden_size=4 * 4096, kv_bytes_per_token_layer=1024, context=4096)
+    memory = ModelKv(gguf, ServedModel(LocalModel(SPEC), engine=HashEngine(SPEC, FRONT)), [10 * MB] * 8)
+    memory.resize(KV_BYTES)
+    states_bytes = PLANNED_STATES * len(BACK) * 10 * MB
+    assert memory.kv_bytes_from_disk(BACK) >= states_bytes + kv_bytes_for(gguf, BACK, 4096)

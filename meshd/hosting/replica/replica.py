@@ -225,7 +225,7 @@ class Replica:
         # The last engine's milliseconds per layer, for 1 and for 64 tokens, are kept so that the next plan can balance
         # the layers.
         self._speeds = 0.0, 0.0
-        self.kv = ModelKv(local.spec, served)
+        self.kv = ModelKv(local.spec, served, local.surveyed_states)
         self._progress = LoadingLog(log)
 
     @property

@@ -128,8 +128,8 @@ def plan_stage(
     sessions = _most_sessions(budget, session_state_bytes, precise=mode.precise)
     states_bytes = (sessions + RESERVED_SEQUENCES) * session_state_bytes
     # Avoid counting memory twice: if the model's sizes come from graph analysis (a survey), its weight budget already
-    # includes `PLANNED_STATES` recurrent states.
-    if facts.survey:
+    # includes `PLANNED_STATES` recurrent states. A stage that runs from disk has no weight budget.
+    if facts.survey and not mode.from_disk:
         states_bytes -= PLANNED_STATES * state_bytes(metadata, range(layers.start, layers.end))
 
     row_bytes = 4 * hidden_size

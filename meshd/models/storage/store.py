@@ -165,6 +165,8 @@ class LocalModel:
     divided: bool = False  # This is true if the model can be sharded, although earlier releases run it only unsharded.
     no_q8: str = ""  # If the KV cache cannot be quantised to q8, this says why.
     manifest_format: int = 0  # Only nodes that read this manifest format can run the model.
+    # These are the bytes of one recurrent state in each layer, if the spec counts the states as part of the weights.
+    surveyed_states: tuple[int, ...] = ()
 
     @classmethod
     def stored(cls, model: StoredModel) -> LocalModel:
@@ -180,6 +182,7 @@ class LocalModel:
             divided=model.manifest.divided,
             no_q8=model.no_q8,
             manifest_format=format_of(model.manifest),
+            surveyed_states=tuple(model.manifest.survey.states) if model.manifest.survey else (),
         )
 
     @property
