@@ -6,16 +6,20 @@ import pytest
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.errors import DoesNotFit, ModelRefused
+from meshd.inference.llama_engine import stage_plan
 from meshd.inference.llama_engine.kernels.native import kernels_for
 from meshd.inference.llama_engine.library import used_features
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.llama_engine.weights.from_disk import cache, tensors
 from meshd.inference.llama_engine.weights.from_disk.streamer import DiskNotes, WeightStreamer
 from meshd.inference.worker.stage import Item
+from meshd.models.formats.manifest import read_facts
 from meshd.models.formats.spec import open_folder
+from meshd.models.gguf.architectures import PLANNED_STATES, state_bytes
 from meshd.models.storage import repair_log
 from meshd.vocabulary import MB, LayerRange
 from tests.inference.llama.weights.damage import IDS, PROMPT, flip
+from tests.models.real_shapes import FAMILIES, files, write_narrow
 from tests.models.tiny_gguf import stored, tiny_gguf
 
 pytestmark = pytest.mark.gguf
@@ -89,6 +93,42 @@ def test_the_bits_are_those_from_memory_with_any_room(tmp_path, kernels, archite
         assert ours.arith == theirs.arith or theirs.plan.repacked
         ours.close()
         theirs.close()
+
+
+# These small tables and convolution filters stay in memory.
+NOT_MULTIPLIED = ("tid2eid.weight", "_ape.weight", "conv1d.weight")
+# These have per-head matrices that are stored as one matrix, and in three dimensions, and a table of n-grams.
+USUAL_FAMILIES = {("deepseek-v4-flash", "Q8_0"), ("glm-4.7-flash", "F32"), ("qwen3.8-flash-next", "Q8_0")}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("family", "kind"),
+    [
+        pytest.param(family, kind, marks=() if (family, kind) in USUAL_FAMILIES else pytest.mark.soak)
+        for family in FAMILIES
+        for kind in ("Q8_0", "F32")
+    ],
+)
+def test_large_families_hold_no_matrix_and_give_the_bits_from_memory(tmp_path, monkeypatch, kernels, family, kind):
+    # With this height, chunks both split a head's matrix and span two.
+    monkeypatch.setitem(files._NARROW, "output_rank", 160)
+    folder = stored(write_narrow(family, tmp_path / "narrow.gguf", 4, kind=kind, top_k=32), tmp_path / "m")
+    whole = LayerRange(0, 4)
+    # Weights that llama.cpp repacks, as it does for Q8_0 on ARM, round differently and have another `arith`.
+    monkeypatch.setattr(stage_plan, "_repacks", lambda _facts, _mode: False)
+    for chosen in (kernels, None):
+        loaded = LlamaStage(folder, whole, threads=1, kv_bytes=32 * MB, kernels=chosen)
+        streamed = from_disk(folder, whole, chosen)
+        matrices = [each.name for each in streamed.disk._held if len(each.shape) > 1 and each.shape[-2] >= 32]
+        assert not [name for name in matrices if not name.endswith(NOT_MULTIPLIED)]
+        truth = logits_of([loaded])
+        assert np.isfinite(truth).all()
+        np.testing.assert_array_equal(logits_of([streamed]), truth)
+        assert (streamed.arith, streamed.layout) == (loaded.arith, loaded.layout)
+        assert streamed.plan.state_bytes >= PLANNED_STATES * state_bytes(read_facts(folder).values, range(4))
+        loaded.close()
+        streamed.close()
 
 
 @pytest.mark.slow

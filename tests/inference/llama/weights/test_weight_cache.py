@@ -19,7 +19,7 @@ EXPERTS = 12
 
 def stripe(number, *matrices):
     """Of one megabyte for each matrix. Its ``start`` is its number."""
-    (only,) = stripes_of(TensorInfo(f"t{number}", "f", "U8", (*matrices, 1024, 1024), number, 0))
+    (only,) = stripes_of(TensorInfo(f"t{number}", "f", "U8", (*matrices, 1024, 1024), number, 0), *matrices)
     return only
 
 

@@ -1,7 +1,8 @@
 """Computes a graph's matmuls chunk by chunk, as their weights are streamed from disk.
 
 Each output value depends on one weight row and one input row. Running the same kernels on one stripe of a matrix, or on
-one expert, therefore gives bit-identical results. The graph's own tensors for these weights hold zeros.
+one expert or attention head, therefore gives bit-identical results. The graph's own tensors for these weights hold
+zeros.
 """
 
 from __future__ import annotations
@@ -21,12 +22,15 @@ from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 from meshd.inference.llama_engine.kernels.grids import grid_address
 from meshd.inference.llama_engine.kernels.native import KernelCall, Kernels, Scratch
 from meshd.inference.llama_engine.kernels.operators import PRODUCT
+from meshd.inference.llama_engine.kernels.packed import PACKED_ROWS
 from meshd.inference.llama_engine.weights.from_disk.cache import WeightCache
 from meshd.inference.llama_engine.weights.from_disk.tensors import Stripe
 from meshd.system import device
 
 # GGUF files store the token embedding table under this name.
 _TABLE: Final = b"token_embd.weight"
+# llama.cpp uses its tiled kernel for unquantised weights only if their row count is a multiple of this.
+_LIBRARY_TILE_ROWS: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +44,7 @@ class StreamedTensor:
 def is_piecewise_matmul(node: GgmlTensor) -> bool:
     """Whether a graph node is a matmul that can be computed one chunk of weights at a time.
 
-    This assumes that the weights have the same shape in the graph as on disk.
+    The weights may be one matrix, one per expert, or one per attention head.
     """
     has_experts = node.op == operator("MUL_MAT_ID")
     if not (has_experts or node.op == operator("MUL_MAT")):
@@ -49,7 +53,10 @@ def is_piecewise_matmul(node: GgmlTensor) -> bool:
     is_plain = (
         not (weights.op or weights.view_src or node.src[3]) and weights.ne[3] == 1 and inputs.type == node.type == F32
     )
-    return is_plain and (inputs.ne[2:] == node.ne[2:] if has_experts else weights.ne[2] == 1)
+    if has_experts:
+        return is_plain and inputs.ne[2:] == node.ne[2:]
+    # A chunk may span several heads, and each must begin with a new group of packed rows.
+    return is_plain and (weights.ne[2] == 1 or weights.ne[1] % PACKED_ROWS == 0)
 
 
 def is_unused_lookup(node: GgmlTensor) -> bool:
@@ -88,41 +95,34 @@ class PieceMultiplier:
         self._by_kernels = Graph(shells)
         self._calls = [KernelCall.from_address(ctypes.addressof(shell)) for shell in shells]
 
-    def product(self, like: GgmlTensor, rows: Array, stripe: Stripe, piece: Array, *, packed: bool) -> Array:
-        """Multiply the contiguous float32 ``rows`` by ``piece``, which is one chunk of a weight matrix.
+    def product(self, like: GgmlTensor, inputs: Array, piece: Array, height: int, *, packed: bool) -> Array:
+        """Multiply the float32 ``inputs`` by the first ``height`` weight rows in ``piece``.
 
-        ``like`` is the graph's original matmul node for the whole matrix. The result has the shape ``[len(rows),
-        stripe.rows]``.
+        ``like`` is the graph's original matmul node. ``inputs`` has four dimensions, of which the last becomes
+        ``height`` in the result. Its shape and strides are kept, because llama.cpp selects its kernel by them.
         """
-        n, width = rows.shape
-        out: Array = np.empty((n, stripe.rows), np.float32)
-        whole, weights = like.source(0), self._weights
+        whole = like.source(0)
+        block_bytes, row_bytes = whole.nb[:2]
+        odd_rows = whole.ne[1] % _LIBRARY_TILE_ROWS
+        # A chunk must not get the tiled kernel if the whole matrix does not, so it is split into two uneven parts.
+        if odd_rows and not packed and height % _LIBRARY_TILE_ROWS == 0:
+            first = self.product(like, inputs, piece, odd_rows, packed=False)
+            rest = self.product(like, inputs, piece[odd_rows * row_bytes :], height - odd_rows, packed=False)
+            return np.concatenate([first, rest], axis=-1)
+        out: Array = np.empty((*inputs.shape[:-1], height), np.float32)
+        weights = self._weights
         weights.type = whole.type
-        weights.ne[:] = width, stripe.rows, 1, 1
-        weights.nb[:] = whole.nb[0], stripe.row_bytes, stripe.size_bytes, stripe.size_bytes
+        weights.ne[:] = whole.ne[0], height, 1, 1
+        weights.nb[:] = block_bytes, row_bytes, height * row_bytes, height * row_bytes
         weights.data = piece.ctypes.data
+        _point_at(self._inputs, inputs)
+        _point_at(self._node, out)
+        self._node.src[2] = None
         if self._kernels is not None and packed:
-            self._describe(rows, out)
-            self._by_own_kernels(self._kernels, n)
+            self._by_own_kernels(self._kernels, out.size // height)
         else:
-            self._by_the_library(like, rows, out)
+            self._by_the_library(like)
         return out
-
-    def _describe(self, rows: Array, out: Array, ids: Array | None = None) -> None:
-        """Point the matmul's tensors at the input ``rows`` and the output buffer ``out``.
-
-        If the expert ``ids`` are given, the tensors are shaped for an MoE matmul with one expert per token.
-        """
-        for tensor, values in ((self._inputs, rows), (self._node, out)):
-            n, width = values.shape
-            tensor.ne[:] = (width, n, 1, 1) if ids is None else (width, 1, n, 1)
-            tensor.nb[:] = 4, 4 * width, values.nbytes if ids is None else 4 * width, values.nbytes
-            tensor.data = values.ctypes.data
-        self._node.src[2] = None if ids is None else ctypes.addressof(self._ids)
-        if ids is not None:
-            self._ids.ne[:] = 1, len(ids), 1, 1
-            self._ids.nb[:] = 4, 4, ids.nbytes, ids.nbytes
-            self._ids.data = ids.ctypes.data
 
     def _by_own_kernels(self, kernels: Kernels, n: int) -> None:
         weights = self._weights
@@ -133,16 +133,36 @@ class PieceMultiplier:
         multiply.grid = grid_address(weights.type)
         self._backend.compute(self._by_kernels)
 
-    def _by_the_library(self, like: GgmlTensor, rows: Array, out: Array) -> None:
+    def _by_the_library(self, like: GgmlTensor) -> None:
         """Compute the matmul with llama.cpp's kernels.
 
         An expert matmul keeps its ``MUL_MAT_ID`` operator, because llama.cpp uses different kernels for it.
         """
-        ids: Array | None = np.zeros(len(rows), np.int32) if like.src[2] else None
-        self._describe(rows, out, ids)
+        ids: Array = np.zeros((1, 1, self._node.ne[2], 1), np.int32)
+        if like.src[2]:
+            _point_at(self._ids, ids)
+            self._node.src[2] = ctypes.addressof(self._ids)
         self._node.op = like.op
         self._node.op_params = like.op_params
         self._backend.compute(self._by_library)
+
+
+def _point_at(tensor: GgmlTensor, values: Array) -> None:
+    tensor.ne[:] = values.shape[::-1]
+    tensor.nb[:] = values.strides[::-1]
+    tensor.data = values.ctypes.data
+
+
+def _as_single_rows(values: Array) -> Array:
+    """Return ``values`` as a batch of matrices that have one row each."""
+    return values.reshape(1, -1, 1, values.shape[-1])
+
+
+def _heads_in(stripe: Stripe, height: int) -> Iterator[tuple[int, int, int]]:
+    """Yield the index of each matrix of ``height`` rows that ``stripe`` overlaps, with the overlap's start and end in it."""
+    end = stripe.first + stripe.rows
+    for head in range(stripe.first // height, -(-end // height)):
+        yield head, max(0, stripe.first - head * height), min(height, end - head * height)
 
 
 @dataclass(slots=True)
@@ -159,7 +179,8 @@ class _Routing:
 class DiskMatmuls(NodeRule):
     """A rule that computes the matmuls with the streamed ``tensors`` chunk by chunk.
 
-    If ``singly`` is true, llama.cpp multiplies one row at a time, because batches would round differently.
+    If ``singly`` is true, llama.cpp multiplies one row at a time, because batches would round differently. As in a
+    resident stage, that does not apply to the matrices of experts and heads.
     """
 
     def __init__(
@@ -205,14 +226,20 @@ class DiskMatmuls(NodeRule):
         self._cache.begin_pass(self._dense, self._experts)
 
     def _multiply(self, node: GgmlTensor, tensor: StreamedTensor) -> None:
-        rows = np.ascontiguousarray(node.source(1).rows())
-        out = node.rows()
-        size = 1 if self._singly and not tensor.packed else len(rows)
+        _, height, heads, _ = node.source(0).ne
+        inputs = node.source(1).floats()
+        out = node.floats()
+        if self._singly and heads == 1 and not tensor.packed:
+            inputs = _as_single_rows(inputs)
+            out = _as_single_rows(out)
+        planes_per_head = inputs.shape[1] // heads
         for stripe in tensor.stripes:
             piece = self._cache.next_dense()
-            for at in range(0, len(rows), size):
-                part = self._multiplier.product(node, rows[at : at + size], stripe, piece, packed=tensor.packed)
-                out[at : at + size, stripe.first : stripe.first + stripe.rows] = part
+            for head, start, end in _heads_in(stripe, height):
+                planes = slice(head * planes_per_head, (head + 1) * planes_per_head)
+                part = self._multiplier.product(node, inputs[:, planes], piece, end - start, packed=tensor.packed)
+                out[:, planes, :, start:end] = part
+                piece = piece[(end - start) * stripe.row_bytes :]
             self._progressed()
 
     def _multiply_experts(self, node: GgmlTensor, tensor: StreamedTensor, routing: _Routing, *, routes: bool) -> None:
@@ -226,10 +253,11 @@ class DiskMatmuls(NodeRule):
         numbers = np.arange(len(out))
         input_of = numbers // choices * inputs_of_a_token + numbers % choices % inputs_of_a_token
         for chosen in routing.rows_of.values():
-            rows = inputs[input_of[chosen]]
+            rows = _as_single_rows(inputs[input_of[chosen]])
             for stripe in tensor.stripes:
-                part = self._multiplier.product(node, rows, stripe, self._cache.next_expert(), packed=tensor.packed)
-                out[chosen, stripe.first : stripe.first + stripe.rows] = part
+                piece = self._cache.next_expert()
+                part = self._multiplier.product(node, rows, piece, stripe.rows, packed=tensor.packed)
+                out[chosen, stripe.first : stripe.first + stripe.rows] = part[0, :, 0]
             self._progressed()
 
     def _route(self, node: GgmlTensor, routing: _Routing) -> None:

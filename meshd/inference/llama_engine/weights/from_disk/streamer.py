@@ -1,15 +1,19 @@
 """Reads the weights for all segments of a stage that streams from disk.
 
 llama.cpp is given zeros in place of the matmul weights, and `products.py` computes those matmuls. The few other
-tensors, such as norms, are read into memory. No file is memory-mapped, so every byte is verified before use. Corruption
-found during a pass terminates the process, because later passes would need the same tensor. The module raises
-ModelRefused, DoesNotFit or StateError.
+tensors, such as norms, are read into memory. Every byte is verified as it is read. Corruption found during a pass
+terminates the process, because later passes would need the same tensor.
+
+The exception is the per-layer embedding table, which can exceed 100 GB. A token needs dozens of its short rows, and a
+checked read of each would cost a whole chunk. It is verified once and then memory-mapped, as in a resident stage.
+
+The module raises ModelRefused, DoesNotFit or StateError.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -18,22 +22,12 @@ import numpy as np
 from msgspec import Struct, field
 
 from meshd.errors import DoesNotFit, MeshdError
-from meshd.inference.llama_engine.ggml import F16, Array, CpuBackend, GgmlTensor
+from meshd.inference.llama_engine.ggml import Array, CpuBackend
 from meshd.inference.llama_engine.kernels.native import Kernels
-from meshd.inference.llama_engine.kernels.operators import PRODUCT, kernel_for
-from meshd.inference.llama_engine.kernels.packed import PACKED_TYPES
-from meshd.inference.llama_engine.kv.pool import KV_CELL_GRANULARITY, PASS_ROWS
-from meshd.inference.llama_engine.library import Context, Model
-from meshd.inference.llama_engine.weights.from_disk.cache import WeightCache, buffer_bytes
-from meshd.inference.llama_engine.weights.from_disk.products import (
-    DiskMatmuls,
-    PieceMultiplier,
-    StreamedTensor,
-    is_piecewise_matmul,
-    is_unused_lookup,
-    weights_in,
-)
+from meshd.inference.llama_engine.weights.from_disk.cache import WeightCache
+from meshd.inference.llama_engine.weights.from_disk.products import DiskMatmuls, PieceMultiplier, StreamedTensor
 from meshd.inference.llama_engine.weights.from_disk.tensors import CheckedTensors, Checksums, Stripe
+from meshd.inference.llama_engine.weights.from_disk.usage import MatmulUse, must_be_resident, streamable
 from meshd.inference.llama_engine.weights.slices import GgufSlice
 from meshd.models.files import disk_errors
 from meshd.models.formats.checkpoint import TensorInfo
@@ -47,11 +41,11 @@ from meshd.vocabulary import MB, LayerRange
 class DiskNotes(Struct):
     """Checksums and other results from a streaming stage's first load, which speed up later loads.
 
-    For each segment, ``streamed`` maps the name of every streamed tensor to whether meshd's kernels multiply it.
+    For each segment, ``streamed`` maps the name of every streamed tensor to its use.
     """
 
     checksums: Checksums = field(default_factory=dict)
-    streamed: dict[str, dict[str, bool]] = field(default_factory=dict)
+    streamed: dict[str, dict[str, MatmulUse]] = field(default_factory=dict)
     answer_rows: int = 0  # Calibration chose this decode batch size. The value is 0 before calibration.
 
 
@@ -81,11 +75,10 @@ class WeightStreamer:
             self._reads_tokens = architecture_of(read_facts(folder).values).uncut
         self._stored = {(folder / tensor.file, tensor.start): tensor for tensor in stored}
         self._tensors = CheckedTensors(folder, stored, notes.checksums)
-        self._tensors.prove(progress)
+        self._progress = progress
         self._held: set[TensorInfo] = set()
         self._packed: dict[TensorInfo, Part] = {}
-        stripes = (stripe for stripes in self._tensors.stripes.values() for stripe in stripes)
-        self.cache = WeightCache(self._load, max(map(buffer_bytes, stripes)))
+        self.cache = WeightCache(self._load, self._tensors.largest_bytes)
         self.held_bytes = 0  # The tensors that stay in memory, instead of being streamed, take this many bytes.
 
     def take_over(
@@ -97,22 +90,28 @@ class WeightStreamer:
         rule that multiplies by those weights.
         """
         if str(layers) not in self.notes.streamed:
-            self.notes.streamed[str(layers)] = self._survey(piece, backend)
-        is_packed = self.notes.streamed[str(layers)]
+            self.notes.streamed[str(layers)] = streamable(
+                piece, backend, own_kernels=self._kernels is not None, reads_tokens=self._reads_tokens
+            )
+        uses = self.notes.streamed[str(layers)]
+        stored = {part.name: self._stored[part.place] for part in piece.parts if part.place}
+        self._held |= {stored[part.name] for part in piece.parts if must_be_resident(part, uses)}
+        self._count_held(layers)
+        # The tensors outside the layers are added, because `rows` reads the embedding table, which slices may lack.
+        matrices = {tensor: 1 for tensor in self._stored.values() if not tensor.name.startswith("blk.")}
+        matrices |= {tensor: uses[name].experts if name in uses else 1 for name, tensor in stored.items()}
+        self._tensors.prove(matrices, self._progress)
         streamed = {}
         parts = []
         for part in piece.parts:
-            tensor = self._stored[part.place] if part.place else None
-            if tensor is None:
-                parts.append(part)
-            elif part.name in is_packed:
-                streamed[part.name] = StreamedTensor(self._tensors.stripes[tensor], is_packed[part.name])
-                self._packed |= {tensor: part} if is_packed[part.name] else {}
+            if use := uses.get(part.name):
+                streamed[part.name] = StreamedTensor(self._tensors.stripes[stored[part.name]], use.packed)
+                self._packed |= {stored[part.name]: part} if use.packed else {}
                 parts.append(replace(part, pieces=None, place=None))
+            elif must_be_resident(part, uses):
+                parts.append(replace(part, pieces=partial(self._tensors.whole, stored[part.name]), place=None))
             else:
-                self._held.add(tensor)
-                parts.append(replace(part, pieces=partial(self._tensors.whole, tensor), place=None))
-        self._count_held(layers)
+                parts.append(part)
         multiplier = PieceMultiplier(backend, self._kernels, threads)
         return replace(piece, parts=parts), partial(DiskMatmuls, streamed, self.cache, multiplier, self._progressed)
 
@@ -136,44 +135,6 @@ class WeightStreamer:
                 f"layers {layers} cannot run from the disk here: {self.held_bytes // MB} MB of them, such as {largest.name},"
                 f" must be in memory, and there is room for {self._most_held_bytes // MB} MB"
             )
-
-    def _survey(self, piece: GgufSlice, backend: CpuBackend) -> dict[str, bool]:
-        """Find the tensors that can be streamed, by having llama.cpp build its graphs without weights.
-
-        A tensor qualifies if only matmuls use it, either all with meshd's kernels or all with llama.cpp's.
-        """
-        stored = {part.name: part for part in piece.parts if part.place}
-        empty = replace(piece, parts=[replace(part, pieces=None, place=None) for part in piece.parts])
-        uses: dict[str, set[bool | None]] = {}
-        with contextlib.ExitStack() as stack:
-            model = stack.enter_context(contextlib.closing(Model(empty)))
-            context = Context(
-                model, cells=KV_CELL_GRANULARITY, sessions=1, rows=PASS_ROWS, threads=1, kv_type=F16, backend=backend
-            )
-            stack.callback(context.close)
-            # Inspect both batch sizes, because some layers use a different graph for a single token.
-            for rows in (2, 1):
-                for node in context.record([0] * rows).values():
-                    for name, use in self._uses(node, stored):
-                        uses.setdefault(name, set()).add(use)
-        return {name: found == {True} for name, found in uses.items() if found in ({True}, {False})}
-
-    def _uses(self, node: GgmlTensor, stored: Mapping[str, Part]) -> Iterator[tuple[str, bool | None]]:
-        """Yield each stored tensor that ``node`` reads, and whether meshd's kernels multiply it.
-
-        The second value is None if the tensor cannot be streamed.
-        """
-        if is_unused_lookup(node) and not self._reads_tokens:
-            return
-        for place, name in weights_in(node):
-            if name not in stored:
-                continue
-            shape = [*reversed(stored[name].shape), 1, 1, 1][:4]
-            if place == 0 and is_piecewise_matmul(node) and node.source(0).ne[:] == shape:
-                is_covered = stored[name].kind in PACKED_TYPES and kernel_for(node) == PRODUCT
-                yield name, self._kernels is not None and is_covered
-            else:
-                yield name, None
 
     def _load(self, stripe: Stripe, matrix: int, buffer: Array) -> None:
         with _fatal():

@@ -36,8 +36,9 @@ _CHECKSUM: Final = struct.Struct("<Q")
 class Stripe:
     """The rows ``[first, first + rows)`` of every matrix in a tensor, which has one matrix or one per expert.
 
-    One stripe of one matrix is a chunk (*piece* in the code). ``number`` is this stripe's index, and ``siblings`` is
-    the tensor's stripe count.
+    A tensor without experts counts as one matrix, whatever its shape, so that its reads are large. One stripe of one
+    matrix is a chunk (*piece* in the code). ``number`` is this stripe's index, and ``siblings`` is the tensor's stripe
+    count.
     """
 
     tensor: TensorInfo
@@ -45,10 +46,7 @@ class Stripe:
     rows: int
     number: int
     siblings: int
-
-    @property
-    def matrices(self) -> int:
-        return math.prod(self.tensor.shape[:-2])
+    matrices: int
 
     @property
     def row_bytes(self) -> int:
@@ -60,25 +58,27 @@ class Stripe:
 
     def start_of(self, matrix: int) -> int:
         """Return the file offset at which this range of rows starts in the tensor's matrix number ``matrix``."""
-        return self.tensor.start + (matrix * _height(self.tensor) + self.first) * self.row_bytes
+        return self.tensor.start + (matrix * _height(self.tensor, self.matrices) + self.first) * self.row_bytes
 
 
-def stripes_of(tensor: TensorInfo) -> list[Stripe]:
-    """Split a tensor's rows into stripes of about equal size, each for one disk read.
+def stripes_of(tensor: TensorInfo, matrices: int = 1) -> list[Stripe]:
+    """Split the rows of a tensor's ``matrices`` into stripes of about equal size, each for one disk read.
 
     Stripes start at multiples of `PACKED_ROWS`, as the kernels require.
     """
-    height = _height(tensor)
+    height = _height(tensor, matrices)
     tiles = -(-height // PACKED_ROWS)
     most_tiles = max(1, READ_BYTES // max(1, PACKED_ROWS * tensor.shape[-1]))
     count = -(-tiles // most_tiles)
     rows = PACKED_ROWS * -(-tiles // max(1, count))
     firsts = range(0, height, max(1, rows))
-    return [Stripe(tensor, first, min(rows, height - first), n, len(firsts)) for n, first in enumerate(firsts)]
+    return [
+        Stripe(tensor, first, min(rows, height - first), n, len(firsts), matrices) for n, first in enumerate(firsts)
+    ]
 
 
-def _height(tensor: TensorInfo) -> int:
-    return tensor.shape[-2] if len(tensor.shape) > 1 else 1
+def _height(tensor: TensorInfo, matrices: int) -> int:
+    return math.prod(tensor.shape[:-1]) // matrices
 
 
 class CheckedTensors:
@@ -92,21 +92,25 @@ class CheckedTensors:
         self.uses_cache = False
         self._folder = folder
         self._checksums = checksums
-        self.stripes: Mapping[TensorInfo, list[Stripe]] = {tensor: stripes_of(tensor) for tensor in tensors}
-        self._largest_bytes = max(stripe.size_bytes for stripes in self.stripes.values() for stripe in stripes)
+        self._sizes = {tensor.name: tensor.size_bytes for tensor in tensors}
+        self.stripes: dict[TensorInfo, list[Stripe]] = {}
+        # No chunk is larger than this, even with the padding that the kernels need.
+        self.largest_bytes = max(READ_BYTES, *(PACKED_ROWS * tensor.shape[-1] for tensor in tensors))
         self._of_thread = threading.local()
 
-    def prove(self, progress: Callable[[float], None]) -> None:
-        """Verify the tensors that have no checksums yet, and store their checksums.
+    def prove(self, matrices: Mapping[TensorInfo, int], progress: Callable[[float], None]) -> None:
+        """Split tensors into chunks, and verify those that have no checksums yet. This must precede any read.
 
-        ``progress`` is called with the completed fraction, from 0 to 1.
+        ``matrices`` maps each tensor to its number of experts, or to 1. ``progress`` is called with the verified
+        fraction of all tensors, from 0 to 1.
         """
-        unproven = [tensor for tensor in self.stripes if tensor.name not in self._checksums]
+        self.stripes |= {each: stripes_of(each, count) for each, count in matrices.items() if each not in self.stripes}
+        unproven = [tensor for tensor in matrices if tensor.name not in self._checksums]
         if not unproven:
             return
         checksums_of = partial(self._checksums_of, TensorChecks(self._folder))
-        total_bytes = sum(tensor.size_bytes for tensor in unproven)
-        done_bytes = 0
+        total_bytes = sum(self._sizes.values())
+        done_bytes = sum(self._sizes[name] for name in self._checksums)
         damaged = []
         with ThreadPoolExecutor(READERS) as pool:
             for tensor, checksums in zip(unproven, pool.map(checksums_of, unproven), strict=True):
@@ -146,7 +150,9 @@ class CheckedTensors:
         return b"".join(found[number] for number in numbers)
 
     def _pieces(self, tensor: TensorInfo) -> Iterator[tuple[Stripe, int]]:
-        return ((stripe, matrix) for matrix in range(math.prod(tensor.shape[:-2])) for stripe in self.stripes[tensor])
+        stripes = self.stripes[tensor]
+        matrices = stripes[0].matrices if stripes else 0
+        return ((stripe, matrix) for matrix in range(matrices) for stripe in stripes)
 
     def _checksums_of(self, checks: TensorChecks, tensor: TensorInfo) -> bytes | None:
         """Return the checksums of a tensor's chunks, or None if the tensor is corrupt."""
@@ -160,7 +166,7 @@ class CheckedTensors:
     def _read(self, stripe: Stripe, matrix: int) -> memoryview:
         """Read one chunk without verifying it. The result is empty if that part of the disk is unreadable."""
         if not hasattr(self._of_thread, "reader"):
-            self._of_thread.reader = UncachedReader(self._largest_bytes)
+            self._of_thread.reader = UncachedReader(self.largest_bytes)
         reader: UncachedReader = self._of_thread.reader
         with disk_errors(self._folder):
             try:
