@@ -350,6 +350,8 @@ class SpareDisk(Struct, frozen=True, array_like=True):
 
     room_mb: Annotated[int, Meta(ge=0, lt=1 << 40)]
     mb_per_s: Annotated[int, Meta(ge=1, lt=1 << 40)]
+    # If true, a spare may include the per-layer embedding table. Earlier releases neither send nor read this field.
+    maps_tables: bool = False
 
 
 class NoSpare(StrEnum):

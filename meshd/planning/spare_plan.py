@@ -102,13 +102,20 @@ def plan_spares(sizes: Sizes, nodes: Sequence[SpareNode], *, fill_gaps: bool = F
     whole = sizes.spec.whole
     if disks_have_all(nodes, whole):
         _cover_unheld_layers(sizes, nodes, plan)
+    with_table = []
     for holder, layers in _unprotected(sizes, nodes, fill_gaps=fill_gaps):
         least_mb_per_s = slowest_bytes_per_s(sizes.spec, layers) / MB
         others = [node for node in nodes if node.node_id != holder]
         able = {node.node_id: node.disk for node in others if node.disk and node.disk.mb_per_s >= least_mb_per_s}
         for gap in missing((spare for node in others for spare in plan[node.node_id]), layers):
             fetched = {node.node_id for node in others if node.stores(gap) and not node.stores(whole)}
-            _place(sizes, gap, able, fetched, plan)
+            if sizes.table_bytes(gap.start):
+                with_table.append((gap, {node: disk for node, disk in able.items() if disk.maps_tables}, fetched))
+            else:
+                _place(sizes, gap, able, fetched, plan)
+    # Earlier releases skip the range with the per-layer embedding table. It comes last, so that they agree on the rest.
+    for gap, able, fetched in with_table:
+        _place(sizes, gap, able, fetched, plan)
     return plan
 
 
@@ -186,10 +193,6 @@ def _place(
 
     Nothing is added unless all of the layers fit, because partial coverage is useless.
     """
-    # A range that needs the per-layer embedding table gets no on-disk fallback, which would have to keep that large
-    # table in memory.
-    if sizes.table_bytes(gap.start):
-        return
     added: dict[NodeId, LayerRange] = {}
     start = gap.start
 
@@ -198,6 +201,8 @@ def _place(
 
     for node in sorted(disks, key=lambda node: (node not in first, seconds(node))):
         used_bytes = sum(sizes.bytes(spare.start, spare.end) for spare in plan[node])
+        if disks[node].maps_tables:
+            used_bytes += sizes.table_bytes(min([start, *(spare.start for spare in plan[node])]))
         end = sizes.reach(start, int(disks[node].room_mb * MB / _DISK_MARGIN) - used_bytes, gap.end)
         if end > start and len(plan[node]) < MAX_SPARES:
             added[node] = LayerRange(start, end)

@@ -12,8 +12,9 @@ from meshd.planning.footprint import Sizes, check_fit, cut_note
 from meshd.planning.rebalance import best_move
 from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
+from meshd.planning.spare_plan import SpareNode, plan_spares
 from meshd.status.coverage import missing
-from meshd.vocabulary import MB, LayerRange
+from meshd.vocabulary import MB, LayerRange, SpareDisk
 from tests.planning.specs import node
 
 TABLE_BYTES = 5000 * MB
@@ -43,6 +44,30 @@ def test_a_small_disk_neither_resumes_nor_moves_to_the_first_layer():
     sizes = Sizes(MODEL, SETTINGS.stride)
     assert not fits(sizes, device, FRONT, SETTINGS)
     assert best_move(sizes, device, [], SETTINGS, cooled=True) is None
+
+
+@pytest.mark.parametrize(
+    ("disk", "spares"),
+    [
+        (SpareDisk(6000, 500, maps_tables=True), [LayerRange(0, 4)]),
+        (SpareDisk(5200, 500, maps_tables=True), []),
+        (SpareDisk(6000, 500), []),
+    ],
+)
+def test_the_first_stage_gets_a_spare_on_a_disk_that_can_hold_and_map_it(disk, spares):
+    nodes = [SpareNode(node(0), LayerRange(0, 4), disk=SpareDisk(900, 500)), SpareNode(node(1), BACK, disk=disk)]
+    assert plan_spares(Sizes(MODEL, SETTINGS.stride), nodes) == {node(0): [BACK], node(1): spares}
+
+
+def test_the_other_spares_go_where_earlier_releases_expect_them():
+    def planned(disk):
+        nodes = [SpareNode(node(i), held, disk=disk) for i, held in enumerate((FRONT, LayerRange(2, 4), BACK))]
+        plan = plan_spares(Sizes(MODEL, SETTINGS.stride), nodes)
+        return {layers: keeper for keeper, spares in plan.items() for layers in spares}
+
+    ours = planned(SpareDisk(9000, 500, maps_tables=True))
+    del ours[FRONT]
+    assert ours == planned(SpareDisk(9000, 500))
 
 
 def test_layers_that_cannot_be_cut_are_named_with_the_reason():

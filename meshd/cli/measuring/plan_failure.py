@@ -11,7 +11,6 @@ from meshd.models.formats.manifest import read_facts
 from meshd.models.gguf.architectures import Metadata, architecture_of, quirks_of
 from meshd.models.sizes.experts import read_bytes
 from meshd.models.storage.store import LocalModel
-from meshd.planning.footprint import Sizes
 from meshd.planning.forecast import RoomPlan
 from meshd.status.coverage import missing
 from meshd.vocabulary import MB
@@ -74,22 +73,21 @@ def failure_cost(model: LocalModel, plan: RoomPlan, names: Sequence[str], settin
     if not plan.covered or model.embedder:
         return None
     spec = model.spec
-    sizes = Sizes(spec, model.stride)
     is_torch = model.folder is not None and model.quantisation is None
     has_spares = settings.spare_disk_mb != 0 and not is_torch
     nodes = []
     for seat in plan.seats:
         if seat.layers is None:
             continue
-        others = [other for other in plan.seats if other is not seat]
-        lost = missing([other.layers for other in others if other.layers], seat.layers)
-        needs_table = any(sizes.table_bytes(layers.start) for layers in lost)
-        can_have_spare = has_spares and bool(others) and not needs_table
+        # Only a node that has loaded some of the model's layers keeps spares of it.
+        others = [other.layers for other in plan.seats if other is not seat and other.layers]
+        lost = missing(others, seat.layers)
+        can_have_spare = has_spares and bool(others)
         nodes.append(
             NodeLoss(
                 names[seat.index],
                 fallback="replica" if not lost else "spare" if can_have_spare else "none",
-                disk_mb=round(sum(map(spec.weight_bytes, lost)) / MB),
+                disk_mb=round(sum(map(spec.stored_bytes, lost)) / MB),
                 read_mb=round(sum(read_bytes(spec, layers) for layers in lost) / MB),
             )
         )

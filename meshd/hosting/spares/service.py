@@ -266,7 +266,7 @@ class SpareService:
             # the result would be too low.
             self._bytes_per_s = await disk_bytes_per_s(self._local)
             mb_per_s = int(self._bytes_per_s / MB)
-            self._disk = SpareDisk(self._store.space_mb(use), mb_per_s) if mb_per_s else None
+            self._disk = SpareDisk(self._store.space_mb(use), mb_per_s, maps_tables=True) if mb_per_s else None
 
     def _offer_stored(self, use: DiskUse) -> None:
         """Advertise the stored layers that could run from this disk.
@@ -285,7 +285,7 @@ class SpareService:
         """Return the reason why ``layers`` cannot run from this disk, or None."""
         if not self._store.enabled:
             return NoSpare.OFF
-        if not self._store.can_run or self._sizes.table_bytes(layers.start):
+        if not self._store.can_run:
             return NoSpare.FORMAT
         if self._bytes_per_s is not None and self._bytes_per_s < slowest_bytes_per_s(self._local.spec, layers):
             return NoSpare.SLOW

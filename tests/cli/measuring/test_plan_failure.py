@@ -44,6 +44,7 @@ def real_shapes():
         ("550,550", "", "node 1, 2: needs a spare (500 MB"),
         ("550,550", "spare_disk_mb = 0", "node 1, 2: requests fail"),
         ("2000", "", "node 1: requests fail"),
+        ("2000,20", "", "node 1: requests fail"),  # A node without layers keeps no spare.
     ],
 )
 def test_the_cost_depends_on_the_replicas_and_the_settings(plan, tmp_path, nodes, settings, expected):
