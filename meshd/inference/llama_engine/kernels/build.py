@@ -64,7 +64,7 @@ _CPU_FLAGS: Final = {
 }
 # This maps ``sys.platform`` to the compiler's name for the system and the suffix of its shared libraries.
 _SYSTEMS: Final = {"linux": ("linux-none", ".so"), "darwin": ("macos.11.0", ".dylib"), "win32": ("windows-gnu", ".dll")}
-_COMMON_SOURCES: Final = ("operators.c", "cache.c", "noise.c", "fingerprint.c")
+_COMMON_SOURCES: Final = ("operators.c", "hyper_connections.c", "scans.c", "cache.c", "noise.c", "fingerprint.c")
 # These are the source files of the optimised SIMD kernels.
 TUNED: Final = ("products.c", "attention.c", "attention_split.c", "node_filter.c", *_COMMON_SOURCES)
 # These are the source files of the scalar reference kernels.

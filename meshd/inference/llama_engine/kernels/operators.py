@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import struct
 from collections.abc import Callable
 from typing import Final
 
@@ -18,6 +19,7 @@ from meshd.models.gguf.tensor_types import BLOCKS, TYPES
 
 PRODUCT, ATTENTION, ROPE = "multiply", "attend", "rope"
 """The names of the kernels that need extra data in addition to their graph node."""
+ROPE_BACK: Final = "rope_back"  # This kernel inverts `ROPE`, and needs the same data.
 
 _MAX_EXPERTS: Final = 1024  # The matmul kernel supports at most this many experts. The value must match kernels.h.
 # An MoE matmul may have at most this many input rows, because the kernel counts each expert's rows in 16 bits.
@@ -30,15 +32,21 @@ _HEAD_UNIT: Final = 16
 # This is the index of the attention sinks among the operands of a flash attention node.
 _SINKS_OPERAND: Final = 4
 _HADAMARD: Final = 1  # This value in a matmul's second parameter marks it as a Hadamard transform.
+# A row of a state in scans.c has at most this many values. The value must match operators.h.
+_MAX_STATE_WIDTH: Final = 256
+_MIXED_STREAMS: Final = 4  # The mixing matrix of a hyper-connection is computed only for this many residual streams.
+_MAX_FLOAT_INTEGER: Final = 2**24  # float32 represents every integer up to this one.
 _BLOCK_BYTES: Final = {int(kind): size for kind, (_, size) in BLOCKS.items()}
 # meshd has kernels for these element-wise functions and gated activations.
-_UNARY: Final = ("SIGMOID", "SILU", "GELU", "SOFTPLUS", "TANH", "EXP", "SQR", "SQRT")
-_GATED: Final = ("REGLU", "SWIGLU", "GEGLU", "SWIGLU_OAI")
+_UNARY: Final = ("SIGMOID", "SILU", "GELU", "SOFTPLUS", "TANH", "EXP", "LOG", "SQR", "SQRT")
+_GATED: Final = ("REGLU", "SWIGLU", "GEGLU", "SWIGLU_OAI", "SWIGLU_CLAMP")
 # These ggml operators only copy or convert values.
 _MOVES: Final = ("NONE", "DUP", "CPY", "CONT", "CONCAT", "REPEAT", "PAD", "FILL", "GET_ROWS", "SET_ROWS", "SET")
 # These ggml operators only select a value or change its sign, so they never round.
 _SELECTIONS: Final = ("CLAMP", "RELU", "NEG", "ABS")
-_EXACT_IN_LIBRARY: Final = frozenset((*VIEW_OPERATORS, *_MOVES, *_SELECTIONS))
+# These ggml operators return an integer that their definition determines exactly.
+_TO_INTEGERS: Final = ("SGN", "STEP", "CEIL")
+_EXACT_IN_LIBRARY: Final = frozenset((*VIEW_OPERATORS, *_MOVES, *_SELECTIONS, *_TO_INTEGERS))
 """The operators that only move, convert or select values, and so are exact in llama.cpp.
 
 Even division is excluded, because on macOS llama.cpp delegates it to Accelerate, which need not follow IEEE 754
@@ -54,6 +62,9 @@ def kernel_for(node: GgmlTensor) -> str | None:
 
 def is_exact_in_library(node: GgmlTensor) -> bool:
     """Whether llama.cpp's result for ``node`` is bit-identical on every device and for every batch size."""
+    if node.op == operator("ARANGE"):
+        start, stop, step = struct.unpack_from("3f", node.op_params)
+        return bool(start.is_integer() and step.is_integer() and 0 <= start < stop <= _MAX_FLOAT_INTEGER)
     rounds_to_bytes = node.type == Q8_0 and node.src[0] and node.source(0).type != Q8_0
     return name_of(node) in _EXACT_IN_LIBRARY and not rounds_to_bytes
 
@@ -71,6 +82,7 @@ def _choices() -> dict[int, Callable[[GgmlTensor], str | None]]:
         "FLASH_ATTN_EXT": _attention,
         "SET_ROWS": _storing,
         "ROPE": _rope,
+        "ROPE_BACK": lambda node: ROPE_BACK if _rope(node) else None,
         "RMS_NORM": lambda node: "rms_norm" if _keeps_shape(node) else None,
         "NORM": lambda node: "norm" if _keeps_shape(node) else None,
         "L2_NORM": lambda node: "l2_norm" if _keeps_shape(node) else None,
@@ -84,12 +96,18 @@ def _choices() -> dict[int, Callable[[GgmlTensor], str | None]]:
         "DIV": lambda node: "binary_div" if _broadcasts(node) else None,
         "ADD_ID": _expert_biases,
         "SCALE": _scaling,
+        "MEAN": lambda node: "mean_rows" if _keeps_rows(node, F32) else None,
+        "LOG": _unary,
         "SQR": _unary,
         "SQRT": _unary,
         "UNARY": _unary,
         "GLU": _gated,
         "SSM_CONV": _convolution,
         "GATED_DELTA_NET": _delta_net,
+        "SSM_SCAN": _selective_scan,
+        "DSV4_HC_PRE": _stream_merge,
+        "DSV4_HC_COMB": _stream_mixing,
+        "DSV4_HC_POST": _stream_update,
     }
     return {operator(name): choose for name, choose in by_name.items()}
 
@@ -103,6 +121,11 @@ def _is_contiguous(tensor: GgmlTensor) -> bool:
     return _has_contiguous_rows(tensor) and bool(
         function("is_contiguous", ctypes.c_bool, ctypes.c_void_p)(ctypes.addressof(tensor))
     )
+
+
+def _has_shape(tensor: GgmlTensor, *shape: int) -> bool:
+    """Whether the tensor has contiguous float32 rows and this shape, innermost dimension first."""
+    return _has_contiguous_rows(tensor) and tensor.ne[:] == [*shape, 1, 1, 1][:4]
 
 
 def _keeps_rows(node: GgmlTensor, kind: int) -> bool:
@@ -135,8 +158,8 @@ def _expert_biases(node: GgmlTensor) -> str | None:
 
 
 def _scaling(node: GgmlTensor) -> str | None:
-    has_bias = node.op_params[1] != 0
-    return "scale_by" if _keeps_shape(node) and not has_bias else None
+    kernel = "scale_with_bias" if node.op_params[1] else "scale_by"
+    return kernel if _keeps_shape(node) else None
 
 
 def _unary(node: GgmlTensor) -> str | None:
@@ -268,9 +291,57 @@ def _delta_net(node: GgmlTensor) -> str | None:
         (each.ne[0], each.ne[2]) == (width, tokens) and all(each.ne) and sequences % each.ne[3] == 0
         for each in (queries, keys)
     )
-    has_gates = gates.ne[:] == betas.ne[:] == [1, heads, tokens, sequences]
+    has_head_gates = gates.ne[:] == betas.ne[:]
+    has_channel_gates = gates.ne[:] == values.ne[:] and width <= _MAX_STATE_WIDTH
+    has_gates = (has_head_gates or has_channel_gates) and betas.ne[:] == [1, heads, tokens, sequences]
     has_states = _is_contiguous(states) and states.ne[:] == [width, width, heads, sequences]
     keeps_one_state = node.op_params[0] == 1
     has_result = _is_contiguous(node) and node.ne[:] == [width * heads, (tokens + width) * sequences, 1, 1]
     fits = has_keys and has_gates and has_states and keeps_one_state and has_result
-    return "gated_delta_net" if fits and all(map(_has_contiguous_rows, sources)) else None
+    kernel = "gated_delta_net" if has_head_gates else "channel_delta_net"
+    return kernel if fits and all(map(_has_contiguous_rows, sources)) else None
+
+
+def _selective_scan(node: GgmlTensor) -> str | None:
+    """Return the kernel for Mamba's scan if it supports ``node``, or None. The operands have the paper's names."""
+    states, x, dt, a, b, c, cells = (node.source(index) for index in range(7))
+    height, heads, tokens, sequences = x.ne
+    width, groups = b.ne[:2]
+    has_states = _is_contiguous(states) and states.ne[:3] == [width, height, heads] and all(states.ne)
+    has_cells = _has_contiguous_rows(cells, I32) and cells.ne[:] == [sequences, 1, 1, 1]
+    has_inputs = _has_contiguous_rows(x) and _has_shape(dt, heads, tokens, sequences)
+    has_decays = width <= _MAX_STATE_WIDTH and (_has_shape(a, 1, heads) or _has_shape(a, width, heads))
+    has_groups = groups > 0 and heads % groups == 0
+    has_projections = has_groups and all(_has_shape(each, width, groups, tokens, sequences) for each in (b, c))
+    keeps_one_state = node.op_params[0] == 1
+    has_result = keeps_one_state and _has_shape(node, height * heads * (tokens + width) * sequences)
+    fits = has_states and has_cells and has_inputs and has_decays and has_projections and has_result
+    return "ssm_scan" if fits else None
+
+
+def _stream_merge(node: GgmlTensor) -> str | None:
+    width, streams, tokens, _ = node.source(0).ne
+    is_gated = node.op_params[1] != 0
+    weight_shape = (width, streams, tokens) if is_gated else (streams, tokens)
+    has_streams = streams > 0 and _has_shape(node.source(0), width, streams, tokens)
+    fits = has_streams and _has_shape(node.source(1), *weight_shape) and _has_shape(node, width, tokens)
+    return "merge_streams" if fits else None
+
+
+def _stream_mixing(node: GgmlTensor) -> str | None:
+    logits, scales, biases = (node.source(index) for index in range(3))
+    tokens = node.ne[2]
+    # The operands have three parts: the weights for merging the streams, those for updating them, and the matrix.
+    width = (2 + _MIXED_STREAMS) * _MIXED_STREAMS
+    has_operands = _has_shape(logits, width, tokens) and _has_shape(scales, 3) and _has_shape(biases, width)
+    has_result = _is_contiguous(node) and _has_shape(node, _MIXED_STREAMS, _MIXED_STREAMS, tokens)
+    has_iterations = node.op_params[1] > 0
+    return "stream_mixing" if has_operands and has_result and has_iterations else None
+
+
+def _stream_update(node: GgmlTensor) -> str | None:
+    width, streams, tokens, _ = node.ne
+    has_streams = all(_has_shape(each, width, streams, tokens) for each in (node, node.source(1)))
+    has_outputs = _has_shape(node.source(0), width, tokens) and _has_shape(node.source(2), streams, tokens)
+    has_mixing = not node.src[3] or _has_shape(node.source(3), streams, streams, tokens)
+    return "update_streams" if has_streams and has_outputs and has_mixing else None

@@ -10,7 +10,7 @@ from meshd.inference.llama_engine.kernels import operators, rope
 from meshd.inference.llama_engine.kernels.attention import AttentionPlan
 from meshd.inference.llama_engine.kernels.grids import grid_address
 from meshd.inference.llama_engine.kernels.native import Kernels, Scratch, lazy_zeros
-from meshd.inference.llama_engine.kernels.operators import ATTENTION, PRODUCT, ROPE, kernel_for
+from meshd.inference.llama_engine.kernels.operators import ATTENTION, PRODUCT, ROPE, ROPE_BACK, kernel_for
 from meshd.inference.llama_engine.kernels.packed import PackedMatrices
 from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.gguf.writer import Part
@@ -77,8 +77,8 @@ class GraphCalls(NodeRule):
         self._kept.append(node)
         if kernel == PRODUCT:
             return self._matmul(node)
-        if kernel == ROPE:
-            return self._rope(node)
+        if kernel in (ROPE, ROPE_BACK):
+            return self._rope(kernel, node)
         if kernel == ATTENTION:
             return [self._plan(node).work.call(node)]
         return [self._call(kernel, node)]
@@ -118,7 +118,7 @@ class GraphCalls(NodeRule):
         calls.append(own.kernels.call(PRODUCT, node, own.most_threads, packed, address, grid=grid))
         return calls
 
-    def _rope(self, node: GgmlTensor) -> list[GgmlTensor]:
+    def _rope(self, kernel: str, node: GgmlTensor) -> list[GgmlTensor]:
         """Return the kernel calls for a RoPE node. Nodes with the same parameters reuse the first one's angles."""
         calls = []
         key = (bytes(node.op_params), node.src[1], node.src[rope.FACTORS], node.ne[2])
@@ -127,7 +127,7 @@ class GraphCalls(NodeRule):
             self._kept.append(frequencies)
             self._angles[key] = lazy_zeros(8 * len(frequencies) * node.ne[2])
             calls.append(self._call("rope_angles", node, frequencies.ctypes.data, self._angles[key].ctypes.data))
-        calls.append(self._call(ROPE, node, scratch=self._angles[key].ctypes.data))
+        calls.append(self._call(kernel, node, scratch=self._angles[key].ctypes.data))
         return calls
 
     def _plan(self, node: GgmlTensor) -> AttentionPlan:

@@ -43,6 +43,7 @@ ARCHITECTURES = [
     ("qwen35", {}),
     ("qwen35moe", {"layers": 8}),
     ("qwen3next", {"tied": False}),
+    ("mamba", {}),
 ]
 
 

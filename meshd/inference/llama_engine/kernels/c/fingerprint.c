@@ -3,6 +3,7 @@
 #include "attention_split.h"
 #include "fingerprint.h"
 #include "formats/format.h"
+#include "operators.h"
 
 #define RARELY_RUN __attribute__((cold, noinline)) /* Cold functions compile faster. */
 
@@ -167,6 +168,7 @@ RARELY_RUN static void try_on_rows(Trial *trial, Kernel *kernel, int64_t rows, i
     node->src[0] = tensor(trial, F32, 83, rows, 1);
     Tensor *second = tensor(trial, F32, 83, rows, 1);
     if (kernel == binary_mul) second->ne[0] = 1; /* Use one factor per row. */
+    if (kernel == scale_with_bias) node->params[1].real = 0.3f;
     node->src[1] = second;
     node->params[0].real = 9.5f, node->params[2].real = 1.7f, node->params[3].real = 3;
     run(trial, kernel, node, NULL, NULL);
@@ -202,7 +204,7 @@ RARELY_RUN static void try_rounding_once(Trial *trial, Kernel *kernel, int64_t r
     }
 }
 
-RARELY_RUN static void try_rope(Trial *trial, int64_t rows, int mode) {
+RARELY_RUN static void try_rope(Trial *trial, Kernel *kernel, int64_t rows, int mode) {
     int pairs = 19;
     Tensor *node = tensor(trial, F32, 2 * pairs + 4, 2, rows);
     node->src[0] = tensor(trial, F32, 2 * pairs + 4, 2, rows);
@@ -213,7 +215,7 @@ RARELY_RUN static void try_rope(Trial *trial, int64_t rows, int mode) {
     for (int i = 0; i < pairs; i++) frequencies[i] = (Frequency){0.159 / (1 + i * i * i), 1.1f, i % 2};
     void *angles = allocate(trial, 8 * pairs * rows);
     run(trial, rope_angles, node, frequencies, angles);
-    run(trial, rope, node, NULL, angles);
+    run(trial, kernel, node, NULL, angles);
 }
 
 RARELY_RUN static void try_recurrent(Trial *trial, int64_t rows, int64_t n, int64_t taps) {
@@ -229,6 +231,64 @@ RARELY_RUN static void try_recurrent(Trial *trial, int64_t rows, int64_t n, int6
     /* Make the state decay; otherwise it would grow without bound. */
     for (int64_t i = 0; i < heads * rows; i++) ((float *)node->src[3]->data)[i] -= 8;
     run(trial, gated_delta_net, node, NULL, NULL);
+}
+
+/* Create a tensor for two sequences, with random values between 0 and `limit`. */
+RARELY_RUN static Tensor *two_sequences(Trial *trial, int64_t ne0, int64_t ne1, int64_t ne2, float limit) {
+    Tensor *t = tensor(trial, F32, ne0, ne1, 2 * ne2);
+    for (float *x = (float *)t->data; x < (float *)(t->data + t->nb[3]); x++) *x = (*x + 4) * limit / 8;
+    t->ne[2] = ne2, t->ne[3] = 2, t->nb[3] /= 2;
+    return t;
+}
+
+RARELY_RUN static void try_channel_delta_net(Trial *trial, int64_t rows, int64_t n, int64_t heads) {
+    Tensor *node = tensor(trial, F32, n * heads, rows + n, 2);
+    node->src[0] = two_sequences(trial, n, 1, rows, 1);
+    node->src[1] = two_sequences(trial, n, heads, rows, 0.15f);
+    node->src[2] = two_sequences(trial, n, heads, rows, 3);
+    node->src[3] = two_sequences(trial, n, heads, rows, -1);
+    node->src[4] = two_sequences(trial, 1, heads, rows, 1);
+    node->src[5] = two_sequences(trial, n, n, heads, -1);
+    run(trial, channel_delta_net, node, NULL, NULL);
+}
+
+RARELY_RUN static void try_ssm_scan(Trial *trial, int64_t rows, int64_t n, int64_t height, int64_t decays) {
+    int64_t heads = 4, groups = 2;
+    Tensor *node = tensor(trial, F32, height * heads, rows + n, 2);
+    node->src[0] = two_sequences(trial, n, height, heads, 1);
+    node->src[1] = two_sequences(trial, height, heads, rows, -1);
+    node->src[2] = tensor(trial, F32, heads, rows, 2);
+    node->src[3] = two_sequences(trial, decays, heads, 1, -1);
+    for (int i = 4; i < 6; i++) node->src[i] = two_sequences(trial, n, groups, rows, 1);
+    node->src[6] = tensor(trial, F32, 2, 1, 1);
+    for (int32_t i = 0; i < 2; i++) ((int32_t *)node->src[6]->data)[i] = 1 - i;
+    run(trial, ssm_scan, node, NULL, NULL);
+}
+
+/* Run DeepSeek's hyper-connections, or Qwen's, which are gated and do not mix their streams. */
+RARELY_RUN static void try_hyper_connections(Trial *trial, int64_t rows, int64_t width, int is_gated) {
+    Tensor *mixing = tensor(trial, F32, 4, 4, rows);
+    for (int i = 0; i < 3; i++) mixing->src[i] = tensor(trial, F32, 24, rows, 1);
+    mixing->params[0].real = 1e-6f, mixing->params[1].whole = 5;
+    run(trial, stream_mixing, mixing, NULL, NULL);
+
+    Tensor *merged = tensor(trial, F32, width, rows, 1), *weights = tensor(trial, F32, 4, rows, 1);
+    merged->src[0] = tensor(trial, F32, width, 4, rows);
+    merged->src[1] = is_gated ? tensor(trial, F32, width, 4, rows) : weights;
+    merged->params[0].real = 0.3f, merged->params[1].whole = is_gated;
+    run(trial, merge_streams, merged, NULL, NULL);
+
+    Tensor *node = tensor(trial, F32, width, 4, rows);
+    node->src[0] = merged, node->src[1] = merged->src[0], node->src[2] = weights;
+    node->src[3] = is_gated ? NULL : mixing;
+    run(trial, update_streams, node, NULL, NULL);
+}
+
+RARELY_RUN static void try_logarithm(Trial *trial, int64_t rows) {
+    Tensor *node = tensor(trial, F32, 19, rows, 1);
+    node->src[0] = node;
+    for (int64_t i = 0; i < 19 * rows; i++) ((uint32_t *)node->data)[i] = random_below(trial, bits_of(INFINITY));
+    run(trial, unary_log, node, NULL, NULL);
 }
 
 #define AFRESH(call) (trial->free = trial->memory, call)
@@ -264,12 +324,28 @@ RARELY_RUN static void try_common(Trial *trial, int64_t rows) {
     for (size_t i = 0; i < sizeof on_rows / sizeof *on_rows; i++) AFRESH(try_on_rows(trial, on_rows[i], rows, 83));
     AFRESH(try_on_rows(trial, sum_rows, rows, 1));
     AFRESH(try_on_rows(trial, top_k, rows, 5));
-    AFRESH(try_rope(trial, rows, 0));
-    AFRESH(try_rope(trial, rows, 2));
+    AFRESH(try_rope(trial, rope, rows, 0));
+    AFRESH(try_rope(trial, rope, rows, 2));
     AFRESH(try_recurrent(trial, rows, 35, 3));
     AFRESH(try_recurrent(trial, rows, 128, 4));
     for (size_t i = 0; i < sizeof round_once / sizeof *round_once; i++)
         AFRESH(try_rounding_once(trial, round_once[i], rows));
+}
+
+RARELY_RUN static void try_further_operators(Trial *trial, int64_t rows) {
+    int64_t few = (rows + 7) / 8;
+    AFRESH(try_on_rows(trial, scale_with_bias, rows, 83));
+    AFRESH(try_on_rows(trial, swiglu_clamp, rows, 83));
+    AFRESH(try_on_rows(trial, mean_rows, rows, 1));
+    AFRESH(try_logarithm(trial, rows));
+    AFRESH(try_rope(trial, rope_back, few, 0));
+    AFRESH(try_rope(trial, rope_back, few, 2));
+    AFRESH(try_hyper_connections(trial, few, 531, 0));
+    AFRESH(try_hyper_connections(trial, few, 83, 1));
+    AFRESH(try_channel_delta_net(trial, few, 35, 2));
+    AFRESH(try_channel_delta_net(trial, 2, 128, 1));
+    AFRESH(try_ssm_scan(trial, few, 19, 35, 19));
+    AFRESH(try_ssm_scan(trial, few, 128, 3, 1));
 }
 
 RARELY_RUN static void try_q8_kv(Trial *trial, int64_t rows) {
@@ -291,5 +367,6 @@ EXPORT uint64_t fingerprint(int suite, int64_t rows, int threads, char memory[FI
     if (suite == SUITE_FURTHER_WEIGHTS) try_further_weights(&trial, rows);
     if (suite == SUITE_Q8_KV) try_q8_kv(&trial, rows);
     if (suite == SUITE_HEAD_PRODUCTS) try_head_products(&trial, rows);
+    if (suite == SUITE_FURTHER_OPERATORS) try_further_operators(&trial, rows);
     return trial.hash;
 }

@@ -4,29 +4,10 @@
  * They are plain loops, so they need no separate reference implementation. The compiler vectorises them where that
  * gives identical results. An output may alias its input.
  */
-#include "kernels.h"
+#include "operators.h"
+#include "row_maths.h"
 
 /* ---- Sums ---- */
-
-/* A long sum uses 16 interleaved accumulators, which are then added pairwise. */
-typedef float Sums __attribute__((vector_size(64), aligned(4), may_alias));
-
-INLINE float total(const Sums *sums) {
-    typedef float Eight __attribute__((vector_size(32)));
-    typedef float Four __attribute__((vector_size(16)));
-    Eight eight = __builtin_shufflevector(*sums, *sums, 0, 1, 2, 3, 4, 5, 6, 7)
-                + __builtin_shufflevector(*sums, *sums, 8, 9, 10, 11, 12, 13, 14, 15);
-    Four four = __builtin_shufflevector(eight, eight, 0, 1, 2, 3) + __builtin_shufflevector(eight, eight, 4, 5, 6, 7);
-    return (four[0] + four[2]) + (four[1] + four[3]);
-}
-
-INLINE float dot(const float *a, const float *b, int64_t n) {
-    Sums sums = {0};
-    float rest = 0;
-    for (int64_t i = 0; i + 16 <= n; i += 16) sums += *(const Sums *)(a + i) * *(const Sums *)(b + i);
-    NO_UNROLL for (int64_t i = n - n % 16; i < n; i++) rest += a[i] * b[i];
-    return total(&sums) + rest;
-}
 
 static float sum(const float *x, int64_t n) {
     Sums sums = {0};
@@ -67,7 +48,14 @@ ROW_KERNEL(l2_norm) {
 
 ROW_KERNEL(scale_by) { scale(y, x, n, node->params[0].real); }
 
+ROW_KERNEL(scale_with_bias) {
+    float factor = node->params[0].real, bias = node->params[1].real;
+    ELEMENTWISE for (int64_t i = 0; i < n; i++) y[i] = fused(x[i], factor, bias);
+}
+
 ROW_KERNEL(sum_rows) { *y = sum(x, n); }
+
+ROW_KERNEL(mean_rows) { *y = sum(x, n) / (float)n; }
 
 ROW_KERNEL(soft_max) {
     scale(y, x, n, node->params[0].real);
@@ -139,16 +127,22 @@ KERNEL(add_id) {
 /* ---- Activations ---- */
 
 INLINE float square_of(float x) { return x * x; }
-INLINE float sigmoid_of(float x) { return 1 / (1 + exponential(-x)); }
 INLINE float silu_of(float x) { return x / (1 + exponential(-x)); }
 INLINE float gelu_of(float x) { return x / (1 + exponential(-1.59576912f * x * fused(0.044715f * x, x, 1))); }
 
-/* log(1 + e^x) = max(x, 0) + 2 artanh(z), whose series needs seven terms. */
-INLINE float softplus_of(float x) {
-    float small = exponential(-__builtin_fabsf(x)), z = small / (2 + small), series = 0;
-    UNROLL for (int term = 13; term > 0; term -= 2) series = fused(series, z * z, 2 / (float)term);
-    return fused(series, z, x > 0 ? x : 0);
+/* Return the natural logarithm. With x = m 2^e and m near 1, it is e ln 2 + 2 artanh((m - 1) / (m + 1)). */
+NO_INLINE float log_of(float x) {
+    if (!(x > 0 && x < INFINITY)) return x == 0 ? -INFINITY : x > 0 ? x : NAN;
+    int is_subnormal = x < 0x1p-126f;
+    uint32_t bits = bits_of(is_subnormal ? x * 0x1p23f : x);
+    int32_t e = (int32_t)(bits - bits_of(0.70710678f)) >> 23;
+    float m = from_bits(bits - ((uint32_t)e << 23)), z = (m - 1) / (m + 1), series = 0;
+    UNROLL for (int term = 9; term > 0; term -= 2) series = fused(series, z * z, 2 / (float)term);
+    return fused((float)(e - 23 * is_subnormal), 0.69314718f, series * z);
 }
+
+/* Models take only a few logarithms per token, so this loop is not vectorised. */
+ROW_KERNEL(unary_log) { NO_UNROLL for (int64_t i = 0; i < n; i++) y[i] = log_of(x[i]); }
 
 #define ACTIVATION(name, function) \
     ROW_KERNEL(name) { ELEMENTWISE for (int64_t i = 0; i < n; i++) y[i] = function(x[i]); }
@@ -182,6 +176,7 @@ INLINE float clamp(float x, float limit) { return x < -limit ? -limit : at_most(
 GATED(reglu, gate > 0 ? gate * up : 0)
 GATED(swiglu, silu_of(gate) * up)
 GATED(geglu, gelu_of(gate) * up)
+GATED(swiglu_clamp, silu_of(at_most(gate, limit)) * clamp(up, limit))
 GATED(swiglu_oai, at_most(gate, limit) * sigmoid_of(alpha * at_most(gate, limit)) * (clamp(up, limit) + 1))
 
 /* ---- Rotary position embeddings (RoPE) ---- */
@@ -220,18 +215,23 @@ INLINE void rotate(float *y, const float *x, const float *cosines, int64_t pairs
     }
 }
 
-KERNEL(rope) {
+/* Apply RoPE, or its inverse. Exchanging the two values of each pair reverses the direction of the rotation. */
+INLINE void rotate_rows(const Call *call, int thread, int threads, int is_inverse) {
     const Tensor *node = call->node;
     int64_t pairs = node->params[1].whole / 2, offset = node->params[15].whole, neighbours = node->params[2].whole == 0;
+    int64_t first = offset + is_inverse * (neighbours ? 1 : pairs), direction = is_inverse ? -1 : 1;
     FOR_SHARE(row, rows_of(node)) {
         const float *x = row_of(node->src[0], row);
         const float *cosines = (const float *)call->scratch + 2 * pairs * (row / node->ne[1] % node->ne[2]);
         float *y = row_of(node, row);
         if (x != y && 2 * pairs < node->ne[0]) scale(y, x, node->ne[0], 1);
-        if (neighbours) rotate(y + offset, x + offset, cosines, pairs, 2, 1);
-        else rotate(y + offset, x + offset, cosines, pairs, 1, pairs);
+        if (neighbours) rotate(y + first, x + first, cosines, pairs, 2, direction);
+        else rotate(y + first, x + first, cosines, pairs, 1, direction * pairs);
     }
 }
+
+KERNEL(rope) { rotate_rows(call, thread, threads, 0); }
+KERNEL(rope_back) { rotate_rows(call, thread, threads, 1); }
 
 /* ---- Recurrent layers ---- */
 
