@@ -1,8 +1,8 @@
 """Makes the token selection of sparse attention independent of the KV pool's layout.
 
 Indexer scores can tie, especially at zero. llama.cpp selects with a heap, so the winner of a tie depends on the masked
-cells of other sessions. Here the first cell wins, as in meshd's kernel for short rows. That is the earliest token,
-because the pool keeps each session's cells in position order.
+cells of other sessions. Here the first cell wins. That is the earliest token, because the pool keeps each session's
+cells in position order. This rule applies only without meshd's kernels, whose `top_k` gives the same results.
 """
 
 from __future__ import annotations

@@ -64,11 +64,19 @@ _CPU_FLAGS: Final = {
 }
 # This maps ``sys.platform`` to the compiler's name for the system and the suffix of its shared libraries.
 _SYSTEMS: Final = {"linux": ("linux-none", ".so"), "darwin": ("macos.11.0", ".dylib"), "win32": ("windows-gnu", ".dll")}
-_COMMON_SOURCES: Final = ("operators.c", "hyper_connections.c", "scans.c", "cache.c", "noise.c", "fingerprint.c")
+_COMMON_SOURCES: Final = (
+    "operators.c",
+    "hyper_connections.c",
+    "scans.c",
+    "cache.c",
+    "ranking.c",
+    "noise.c",
+    "fingerprint.c",
+)
 # These are the source files of the optimised SIMD kernels.
-TUNED: Final = ("products.c", "attention.c", "attention_split.c", "node_filter.c", *_COMMON_SOURCES)
+TUNED: Final = ("products.c", "attention.c", "attention_split.c", "indexer.c", "node_filter.c", *_COMMON_SOURCES)
 # These are the source files of the scalar reference kernels.
-SCALAR: Final = ("scalar_products.c", "scalar_attention.c", *_COMMON_SOURCES)
+SCALAR: Final = ("scalar_products.c", "scalar_attention.c", "scalar_indexer.c", *_COMMON_SOURCES)
 # These compiler flags keep floating-point results identical on all targets.
 EXACT: Final = ("-std=gnu11", "-ffp-contract=off", "-fno-math-errno", "-fno-strict-aliasing")
 WARNINGS: Final = ("-Wall", "-Wextra", "-Wshadow", "-Wvla", "-Wdouble-promotion", "-Werror", "-Wno-pass-failed")

@@ -31,6 +31,7 @@ class Suite(IntEnum):
     FURTHER_WEIGHTS = 1
     Q8_KV = 2
     HEAD_PRODUCTS = 3
+    INDEXER = 5
     FURTHER_OPERATORS = 6
 
 
@@ -39,6 +40,7 @@ KNOWN_FINGERPRINTS: Final = {
     Suite.FURTHER_WEIGHTS: {1: 0xF9EC8CACD3BB179F, 15: 0xACA6D65590ACC124},
     Suite.Q8_KV: {1: 0xD8B048347CCF2216, 15: 0xFC150EE558BC990C},
     Suite.HEAD_PRODUCTS: {1: 0xBF092E1262AC3B1C, 15: 0x7318C1225FF6683D},
+    Suite.INDEXER: {1: 0x1B855116C36B9CCC, 15: 0x24703E6756C9C6E8},
     Suite.FURTHER_OPERATORS: {1: 0xE96BBF0C6793213C, 15: 0x2D9C96DD567DF79B},
 }
 """The expected hashes of the kernel self-tests, by test suite and batch size.
@@ -89,6 +91,8 @@ class Kernels:
         self.pack = self._function("pack", None, _INT, _INT64, _INT64, _ADDRESS, _INT64, _INT64, _ADDRESS)
         self.product_scratch = self._function("product_scratch", _INT64, _INT, _INT64, _INT64, _INT64)
         self.attention_scratch = self._function("attention_scratch", _INT64, _INT64, _INT64, _INT64)
+        self.scoring_scratch = self._function("scoring_scratch", _INT64, _INT64)
+        self.ranking_scratch = self._function("ranking_scratch", _INT64, _INT64)
         self._fingerprint = self._function("fingerprint", ctypes.c_uint64, _INT, _INT64, _INT, _ADDRESS)
         self._reaching = self._function("noise_reaching", None, ctypes.c_uint64, _INT64, ctypes.c_uint64, _ADDRESS)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import re
 import struct
 from collections.abc import Callable
 from typing import Final
@@ -20,13 +21,19 @@ from meshd.models.gguf.tensor_types import BLOCKS, TYPES
 PRODUCT, ATTENTION, ROPE = "multiply", "attend", "rope"
 """The names of the kernels that need extra data in addition to their graph node."""
 ROPE_BACK: Final = "rope_back"  # This kernel inverts `ROPE`, and needs the same data.
+INDEXER, FLOAT_PRODUCT, ARGSORT, TOP_K = "indexer_scores", "multiply_floats", "argsort", "top_k"
+"""The names of the kernels that need only a scratch buffer in addition to their graph node."""
+INDEXER_ROTATION: Final = "indexer_hadamard"
+"""The name for an indexer's use of the ``hadamard`` kernel, which needs a two-dimensional view of the node."""
 
 _MAX_EXPERTS: Final = 1024  # The matmul kernel supports at most this many experts. The value must match kernels.h.
 # An MoE matmul may have at most this many input rows, because the kernel counts each expert's rows in 16 bits.
 _MAX_MOE_ROWS: Final = 65_535
 _MAX_MATMUL_ROWS: Final = 2**31 - 1  # The kernel stores row numbers in 31 bits.
-# The sorting kernels accept at most this many values per row, because they take quadratic time.
-_MAX_SORT_LENGTH: Final = 4096
+_MAX_SORT_LENGTH: Final = 2**31 - 1  # The sorting kernels store indices in 31 bits.
+_MAX_POOLING: Final = 0  # This value in a pooling node's first parameter selects the maximum instead of the mean.
+# llama.cpp gives such a name to the Hadamard matrix that it generates for a layer's keys.
+_KEY_ROTATION: Final = re.compile(rb"cache_\w*k_rot_l\d+")
 # Attention head sizes must be a multiple of this, which is the length of the widest SIMD vector.
 _HEAD_UNIT: Final = 16
 # This is the index of the attention sinks among the operands of a flash attention node.
@@ -77,7 +84,7 @@ def name_of(node: GgmlTensor) -> str:
 @functools.cache
 def _choices() -> dict[int, Callable[[GgmlTensor], str | None]]:
     by_name: dict[str, Callable[[GgmlTensor], str | None]] = {
-        "MUL_MAT": lambda node: _hadamard(node) or _matmul(node),
+        "MUL_MAT": lambda node: _hadamard(node) or _indexer_rotation(node) or _float_matmul(node) or _matmul(node),
         "MUL_MAT_ID": _moe_matmul,
         "FLASH_ATTN_EXT": _attention,
         "SET_ROWS": _storing,
@@ -88,8 +95,11 @@ def _choices() -> dict[int, Callable[[GgmlTensor], str | None]]:
         "L2_NORM": lambda node: "l2_norm" if _keeps_shape(node) else None,
         "SOFT_MAX": lambda node: "soft_max" if _keeps_shape(node) and not any(node.src[1:3]) else None,
         "SUM_ROWS": lambda node: "sum_rows" if _keeps_rows(node, F32) else None,
-        "ARGSORT": lambda node: "argsort" if _can_rank(node) and node.ne[0] == node.source(0).ne[0] else None,
-        "TOP_K": lambda node: "top_k" if _can_rank(node) else None,
+        "ARGSORT": lambda node: ARGSORT if _can_rank(node) and node.ne[0] == node.source(0).ne[0] else None,
+        "TOP_K": lambda node: TOP_K if _can_rank(node) else None,
+        "LIGHTNING_INDEXER": _indexer,
+        "POOL_1D": _max_pooling,
+        "POOL_2D": _max_pooling,
         "ADD": lambda node: "binary_add" if _broadcasts(node) else None,
         "SUB": lambda node: "binary_sub" if _broadcasts(node) else None,
         "MUL": lambda node: "binary_mul" if _broadcasts(node) else None,
@@ -210,6 +220,63 @@ def _hadamard(node: GgmlTensor) -> str | None:
     return (
         "hadamard" if has_width and has_shape and _has_contiguous_rows(given) and _has_contiguous_rows(node) else None
     )
+
+
+def _indexer_rotation(node: GgmlTensor) -> str | None:
+    """Return the kernel for an indexer's Hadamard rotation, which llama.cpp builds as an ordinary matmul, or None."""
+    matrix = node.source(0)
+    if matrix.op or not _KEY_ROTATION.fullmatch(matrix.name):
+        return None
+    given = node.source(1)
+    has_width = node.ne[0] >= _HEAD_UNIT and node.ne[0].bit_count() == 1
+    has_rows = given.ne[:] == node.ne[:] and _is_contiguous(given) and _is_contiguous(node)
+    return INDEXER_ROTATION if has_width and has_rows else None
+
+
+def _indexer(node: GgmlTensor) -> str | None:
+    queries, keys, weights, mask = (node.source(index) for index in range(4))
+    width, heads, tokens, streams = queries.ne
+    cells = node.ne[0]
+    has_keys = _has_key_rows(keys) and keys.ne[:] == [width, 1, cells, streams]
+    has_weights = heads > 0 and weights.ne[:] == [heads, tokens, 1, streams]
+    has_mask = _has_contiguous_rows(mask, F16) and mask.ne[:3] == [cells, tokens, 1] and mask.ne[3] > 0
+    fits = has_keys and has_weights and has_mask and node.ne[1:] == [tokens, 1, streams]
+    return INDEXER if fits and all(map(_has_contiguous_rows, (node, queries, weights))) else None
+
+
+def _has_key_rows(tensor: GgmlTensor) -> bool:
+    """Whether the indexer's kernels can convert the tensor's rows to float32."""
+    return _has_contiguous_rows(tensor) or _has_contiguous_rows(tensor, F16) or _is_cache(tensor)
+
+
+def _float_matmul(node: GgmlTensor) -> str | None:
+    """Return the kernel for a matmul of two computed tensors, or None.
+
+    Transposed inputs are refused, because the sum may then run over the tokens of the batch, as in MiniMax-01's linear
+    attention. Such a result depends on how the prompt is split into batches, so it must not count as exact.
+    """
+    keys = node.source(0)
+    inputs = node.source(1)
+    if not keys.whole().op or _is_transposed_copy(inputs.whole()):
+        return None
+    sizes = zip(node.ne[2:], keys.ne[2:], strict=True)
+    repeats = all(whole % part == 0 if part else whole == 0 for whole, part in sizes)
+    has_shapes = keys.ne[:2] == [inputs.ne[0], node.ne[0]] and inputs.ne[1:] == node.ne[1:]
+    has_rows = _has_key_rows(keys) and _has_contiguous_rows(inputs) and _has_contiguous_rows(node)
+    return FLOAT_PRODUCT if repeats and has_shapes and has_rows else None
+
+
+def _is_transposed_copy(tensor: GgmlTensor) -> bool:
+    return tensor.op == operator("CONT") and not _has_contiguous_rows(tensor.source(0))
+
+
+def _max_pooling(node: GgmlTensor) -> str | None:
+    """Return the kernel for the maxima of adjacent blocks within each row, or None for any other pooling."""
+    kind, size = node.op_params[:2]
+    # The parameters are the window's size, its stride and the padding, each for one or two dimensions.
+    window = [size, size, 0] if node.op == operator("POOL_1D") else [size, 1, size, 1, 0, 0]
+    has_blocks = node.op_params[1 : 1 + len(window)] == window and 0 < size * node.ne[0] <= node.source(0).ne[0]
+    return "max_pool" if kind == _MAX_POOLING and has_blocks and _keeps_rows(node, F32) else None
 
 
 def _storing(node: GgmlTensor) -> str | None:

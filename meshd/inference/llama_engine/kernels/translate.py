@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 
 from meshd.inference.llama_engine.ggml import COMPUTE, Array, GgmlTensor
@@ -37,6 +38,7 @@ class SliceKernels:
         self.weights = PackedMatrices(kernels, parts, used, threads)
         self.product_scratch = Scratch()
         self.attention_scratch = Scratch()
+        self.indexer_scratch = Scratch()
 
     def kernel_for(self, node: GgmlTensor) -> str | None:
         """Return the name of the meshd kernel that computes ``node``, or None if llama.cpp computes it."""
@@ -81,7 +83,7 @@ class GraphCalls(NodeRule):
             return self._rope(kernel, node)
         if kernel == ATTENTION:
             return [self._plan(node).work.call(node)]
-        return [self._call(kernel, node)]
+        return [self._single_call(kernel, node)]
 
     def interrupt(self) -> None:
         """Invalidate the quantised activations, because the next step may modify a tensor or the scratch buffer."""
@@ -94,6 +96,23 @@ class GraphCalls(NodeRule):
 
     def _call(self, kernel: str, node: GgmlTensor, operand: int = 0, scratch: int = 0) -> GgmlTensor:
         return self._own.kernels.call(kernel, node, self._own.most_threads, operand, scratch)
+
+    def _single_call(self, kernel: str, node: GgmlTensor) -> GgmlTensor:
+        """Return the call of a kernel that needs only its node and perhaps a scratch buffer."""
+        own = self._own
+        if kernel == operators.INDEXER_ROTATION:
+            flat = _as_matrix(node).with_sources({1: _as_matrix(node.source(1))})
+            self._kept.append(flat)
+            return self._call("hadamard", flat)
+        if kernel in (operators.INDEXER, operators.FLOAT_PRODUCT):
+            size = own.kernels.scoring_scratch(node.source(0).ne[0]) * own.most_threads
+        elif kernel in (operators.ARGSORT, operators.TOP_K):
+            size = own.kernels.ranking_scratch(node.source(0).ne[0]) * min(own.most_threads, math.prod(node.ne[1:]))
+        else:
+            return self._call(kernel, node)
+        scratch = own.indexer_scratch.of(size)
+        self._kept.append(scratch)
+        return self._call(kernel, node, scratch=scratch.ctypes.data)
 
     def _matmul(self, node: GgmlTensor) -> list[GgmlTensor]:
         """Return the kernel calls for a matmul node.
@@ -136,3 +155,10 @@ class GraphCalls(NodeRule):
             own = self._own
             self._plans[key] = AttentionPlan(node, own.kernels, own.attention_scratch, own.most_threads)
         return self._plans[key]
+
+
+def _as_matrix(tensor: GgmlTensor) -> GgmlTensor:
+    """Return a two-dimensional view of all rows of a contiguous float32 tensor."""
+    width = tensor.ne[0]
+    rows = math.prod(tensor.ne[1:])
+    return tensor.reshaped((width, rows, 1, 1), (4, 4 * width, 4 * width * rows, 4 * width * rows))

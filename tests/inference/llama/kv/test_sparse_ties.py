@@ -60,9 +60,7 @@ def test_another_session_and_a_restore_change_no_logit(folder, choice):
                 rows.append(own.step(start, IDS[start:end]))
             return np.concatenate(rows)
 
-    # With this limit, only the shared pool outgrows meshd's sorting kernel.
-    with patch("meshd.inference.llama_engine.kernels.operators._MAX_SORT_LENGTH", 256):
-        np.testing.assert_array_equal(logits(is_disturbed=True), logits(is_disturbed=False))
+    np.testing.assert_array_equal(logits(is_disturbed=True), logits(is_disturbed=False))
 
 
 @pytest.mark.parametrize(("length", "count"), [(1, 1), (256, 256), (100_000, 2048)])

@@ -3,6 +3,7 @@
 #include "attention_split.h"
 #include "fingerprint.h"
 #include "formats/format.h"
+#include "indexer.h"
 #include "operators.h"
 
 #define RARELY_RUN __attribute__((cold, noinline)) /* Cold functions compile faster. */
@@ -161,6 +162,35 @@ RARELY_RUN static void try_storing(Trial *trial, int64_t rows, int64_t width) {
     for (uint32_t i = 0; i < 2 * rows * width; i++) /* The scales extend beyond both ends of float16's range. */
         ((float *)node->src[0]->data)[i] *= from_bits((100 + i / Q8_VALUES * 7 % 52) << 23);
     run(trial, store_rows, node, NULL, NULL);
+}
+
+/* Score keys with both of the indexer's kernels. Two sessions share the first 50 cells, and take turns in the rest. */
+RARELY_RUN static void try_scoring(Trial *trial, int type, int64_t rows, int64_t heads, int64_t width, int64_t cells) {
+    Tensor *node = tensor(trial, F32, cells, rows, 1), *mask = tensor(trial, F16, cells, rows, 1);
+    Tensor *keys = type == F32 ? tensor(trial, F32, width, 1, cells) : cache(trial, type, width, 1, cells);
+    node->src[0] = tensor(trial, F32, width, heads, rows);
+    node->src[1] = keys;
+    node->src[2] = tensor(trial, F32, heads, rows, 1);
+    node->src[3] = mask;
+    for (int64_t i = 0; i < cells * rows; i++)
+        if (i % cells >= 50 && i % cells % 2 != i / cells % 2) ((uint16_t *)mask->data)[i] = MASKED_HALF;
+    if (rows > 1) *(float *)node->src[2]->data = INFINITY; /* Some scores become NaN. */
+    void *scratch = allocate(trial, scoring_scratch(width) * trial->threads);
+    run(trial, indexer_scores, node, NULL, scratch);
+
+    Tensor *product = tensor(trial, F32, cells, heads, 2);
+    keys->ne[1] = cells, keys->ne[2] = 1;
+    product->src[0] = keys, product->src[1] = tensor(trial, F32, width, heads, 2);
+    run(trial, multiply_floats, product, NULL, scratch);
+}
+
+/* Rank or pool long rows in which many values tie. */
+RARELY_RUN static void try_ranking(Trial *trial, Kernel *kernel, int64_t length, int64_t results) {
+    Tensor *node = tensor(trial, F32, results, 3, 1);
+    node->src[0] = tensor(trial, F32, length, 3, 1);
+    node->params[1].whole = (int32_t)(length / results);
+    for (int64_t i = 0; i < length; i++) ((float *)node->src[0]->data)[2 * i] = i % 3 ? -INFINITY : 3;
+    run(trial, kernel, node, NULL, allocate(trial, ranking_scratch(length) * trial->threads));
 }
 
 RARELY_RUN static void try_on_rows(Trial *trial, Kernel *kernel, int64_t rows, int64_t results) {
@@ -361,12 +391,23 @@ RARELY_RUN static void try_head_products(Trial *trial, int64_t rows) {
     AFRESH(try_head_product(trial, COMMON_TYPES[rows % COMMON_TYPE_COUNT], (rows + 7) / 8, 4, 2));
 }
 
+RARELY_RUN static void try_indexer(Trial *trial, int64_t rows) {
+    AFRESH(try_scoring(trial, F16, rows, 2, 19, 61));
+    AFRESH(try_scoring(trial, Q8_0, 2, 1 + rows % 11, 64, 55));
+    AFRESH(try_scoring(trial, F32, 3, 5, 17, 400));
+    AFRESH(try_storing(trial, 1, 128)); /* Indexers use the Hadamard rotation with any type of cache. */
+    AFRESH(try_ranking(trial, top_k, 900 + rows, 9 * rows));
+    AFRESH(try_ranking(trial, argsort, 300 + rows, 300 + rows));
+    AFRESH(try_ranking(trial, max_pool, 300, rows));
+}
+
 EXPORT uint64_t fingerprint(int suite, int64_t rows, int threads, char memory[FINGERPRINT_BYTES]) {
     Trial trial = {memory, memory, (uint64_t)rows, 0, threads, NULL};
     if (suite == SUITE_COMMON) try_common(&trial, rows);
     if (suite == SUITE_FURTHER_WEIGHTS) try_further_weights(&trial, rows);
     if (suite == SUITE_Q8_KV) try_q8_kv(&trial, rows);
     if (suite == SUITE_HEAD_PRODUCTS) try_head_products(&trial, rows);
+    if (suite == SUITE_INDEXER) try_indexer(&trial, rows);
     if (suite == SUITE_FURTHER_OPERATORS) try_further_operators(&trial, rows);
     return trial.hash;
 }

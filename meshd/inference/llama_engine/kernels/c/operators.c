@@ -62,20 +62,6 @@ ROW_KERNEL(soft_max) {
     scale(y, y, n, softmax_weights(y, n, -INFINITY));
 }
 
-/* Write the indices of a row's largest values in descending order, or of its smallest for an ascending `argsort`. The
- * sort is stable. It ranks a value by counting those that sort before it, which is fast enough for a row of expert
- * scores. */
-INLINE void rank(const float *x, int64_t n, int descending, int32_t *indices, int64_t wanted) {
-    for (int32_t i = 0; i < n; i++) {
-        int32_t flip = descending ? 0 : -1, own = ordered(x[i]) ^ flip, place = 0;
-        for (int32_t j = 0; j < n; j++) place += j < i ? (ordered(x[j]) ^ flip) >= own : (ordered(x[j]) ^ flip) > own;
-        if (place < wanted) indices[place] = i;
-    }
-}
-
-ROW_KERNEL(argsort) { rank(x, n, node->params[0].whole, (int32_t *)y, n); }
-ROW_KERNEL(top_k) { rank(x, n, 1, (int32_t *)y, node->ne[0]); }
-
 /* ---- Operators with two operands ---- */
 
 /* Define a kernel for `left OPERATOR right`. `right` is broadcast to the shape of `left` by repetition. */
