@@ -22,6 +22,7 @@ Array = Any  # numpy arrays are not type-checked in this project (see pyproject.
 
 F32, F16, Q8_0 = 0, 1, 8
 """These are values of ``ggml_type``."""
+INPUT: Final = 1  # This is ggml's tensor flag for a graph input.
 COMPUTE: Final = 16  # ggml computes only the graph nodes that have this tensor flag.
 VIEW_OPERATORS: Final = ("VIEW", "PERMUTE", "RESHAPE", "TRANSPOSE")  # These operators do no computation.
 

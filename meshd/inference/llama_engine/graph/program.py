@@ -35,6 +35,8 @@ class Program:
         last = {node.name: node for node in nodes}
         entries = by_node(part.passage.entries if part.passage else ())
         exits = by_node(part.passage.exits if part.passage and not part.leave else ())
+        for rule in rules:
+            rule.preview(nodes)
         for node in nodes:
             is_last = last[node.name] is node
             if entry and node.name == entry:

@@ -12,14 +12,13 @@ import ctypes
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
-from meshd.inference.llama_engine.ggml import GgmlTensor, operator
+from meshd.inference.llama_engine.ggml import INPUT, GgmlTensor, operator
 from meshd.inference.llama_engine.graph.state_cells import recurrent_caches
 
 Derived = TypeVar("Derived")
 
 # meshd sets this custom tensor flag on graph nodes, so that it can recognise a graph that llama.cpp reuses.
 _RECORDED: Final = 1 << 30
-_INPUT: Final = 1  # This is ggml's tensor flag for a graph input.
 # This limits the total number of graph nodes in the cached graphs. Each node takes about 2 kB, including derived data.
 _MAX_CACHED_NODES: Final = 12_000
 _MIN_CACHED_GRAPHS: Final = 4
@@ -40,7 +39,7 @@ class RecordedGraph(Generic[Derived]):
         self.derived: list[Derived] = []
         self.first = bytes(next(iter(nodes.values())))
         leaves = {source for node in nodes.values() for source in node.src[:] if source and source not in nodes}
-        inputs = [address for address in leaves if GgmlTensor.from_address(address).flags & _INPUT]
+        inputs = [address for address in leaves if GgmlTensor.from_address(address).flags & INPUT]
         self._start = min([*nodes, *inputs])
         size = max([*nodes, *inputs]) + _NODE_BYTES - self._start
         self._memory = bytearray(ctypes.string_at(self._start, size))

@@ -23,6 +23,10 @@ class NodeRule(Protocol):
     def steps(self, node: GgmlTensor) -> Sequence[Step] | None:
         """Return the steps that take the place of ``node``, or None to leave it to the next rule."""
 
+    def preview(self, _nodes: Sequence[GgmlTensor], /) -> None:
+        """Show the rule all nodes of the program, before the first call of `steps`."""
+        return
+
     def interrupt(self) -> None:
         """Notify the rule that a Python step, which may modify tensors, runs before the next node."""
         return

@@ -70,6 +70,7 @@ _COMMON_SOURCES: Final = (
     "scans.c",
     "cache.c",
     "ranking.c",
+    "selection.c",
     "noise.c",
     "fingerprint.c",
 )

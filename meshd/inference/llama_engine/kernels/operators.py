@@ -16,6 +16,7 @@ from typing import Final
 from meshd.inference.llama_engine.ggml import F16, F32, Q8_0, VIEW_OPERATORS, GgmlTensor, function, operator
 from meshd.inference.llama_engine.graph.cell_lists import I32, LIST, MASK
 from meshd.inference.llama_engine.kernels.rope import FACTORS, RopeParameters
+from meshd.inference.llama_engine.kernels.sparse_attention import SPARSE_ATTENTION, has_selection
 from meshd.models.gguf.tensor_types import BLOCKS, TYPES
 
 PRODUCT, ATTENTION, ROPE = "multiply", "attend", "rope"
@@ -50,7 +51,7 @@ _GATED: Final = ("REGLU", "SWIGLU", "GEGLU", "SWIGLU_OAI", "SWIGLU_CLAMP")
 # These ggml operators only copy or convert values.
 _MOVES: Final = ("NONE", "DUP", "CPY", "CONT", "CONCAT", "REPEAT", "PAD", "FILL", "GET_ROWS", "SET_ROWS", "SET")
 # These ggml operators only select a value or change its sign, so they never round.
-_SELECTIONS: Final = ("CLAMP", "RELU", "NEG", "ABS")
+_SELECTIONS: Final = ("CLAMP", "RELU", "NEG", "ABS", "TOP_K_MASK")
 # These ggml operators return an integer that their definition determines exactly.
 _TO_INTEGERS: Final = ("SGN", "STEP", "CEIL")
 _EXACT_IN_LIBRARY: Final = frozenset((*VIEW_OPERATORS, *_MOVES, *_SELECTIONS, *_TO_INTEGERS))
@@ -305,20 +306,22 @@ def _is_cache(tensor: GgmlTensor) -> bool:
 def _attention(node: GgmlTensor) -> str | None:
     """Return the attention kernel if it supports ``node``, or None.
 
-    `AttentionPlan` checks the mask's shape and the cells, which change from pass to pass.
+    `AttentionPlan` checks the shape of an input mask and the cells, which change from pass to pass.
     """
     queries, keys, values = (node.source(index) for index in range(3))
     width, rows, heads, lists = queries.ne
     has_types = _has_contiguous_rows(queries) and _is_cache(keys) and _is_cache(values) and _is_contiguous(node)
     has_widths = width == keys.ne[0]
-    has_heads = keys.ne[2:] == values.ne[2:] and keys.ne[3] == 1 and keys.ne[2] > 0 and heads % keys.ne[2] == 0
+    has_heads = keys.ne[2:] == values.ne[2:] and keys.ne[2] > 0 and heads % keys.ne[2] == 0
     has_result = node.ne[:] == [values.ne[0], heads, rows, lists]
     has_sinks = not node.src[_SINKS_OPERAND] or (
         _has_contiguous_rows(node.source(_SINKS_OPERAND)) and node.source(_SINKS_OPERAND).ne[0] == heads
     )
     has_list = not node.src[LIST] or (node.source(LIST).type == I32 and not node.source(LIST).op)
     fits = has_types and has_widths and has_heads and has_result and has_sinks and has_list
-    return ATTENTION if fits and _has_plain_mask(node) else None
+    if fits and has_selection(node):
+        return SPARSE_ATTENTION
+    return ATTENTION if fits and keys.ne[3] == 1 and _has_plain_mask(node) else None
 
 
 def _has_plain_mask(attention: GgmlTensor) -> bool:

@@ -5,14 +5,16 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 
-from meshd.inference.llama_engine.ggml import COMPUTE, Array, GgmlTensor
+from meshd.inference.llama_engine.ggml import COMPUTE, Array, GgmlTensor, operator
 from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.kernels import operators, rope
 from meshd.inference.llama_engine.kernels.attention import AttentionPlan
 from meshd.inference.llama_engine.kernels.grids import grid_address
+from meshd.inference.llama_engine.kernels.joined_caches import unread_copies
 from meshd.inference.llama_engine.kernels.native import Kernels, Scratch, lazy_zeros
 from meshd.inference.llama_engine.kernels.operators import ATTENTION, PRODUCT, ROPE, ROPE_BACK, kernel_for
 from meshd.inference.llama_engine.kernels.packed import PackedMatrices
+from meshd.inference.llama_engine.kernels.sparse_attention import SPARSE_ATTENTION, SparsePlan
 from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.gguf.writer import Part
 from meshd.system import device
@@ -39,6 +41,7 @@ class SliceKernels:
         self.product_scratch = Scratch()
         self.attention_scratch = Scratch()
         self.indexer_scratch = Scratch()
+        self.selection_scratch = Scratch()
 
     def kernel_for(self, node: GgmlTensor) -> str | None:
         """Return the name of the meshd kernel that computes ``node``, or None if llama.cpp computes it."""
@@ -66,21 +69,31 @@ class GraphCalls(NodeRule):
         self._own = own
         self._kept: list[object] = []  # This keeps alive every object that the calls point to.
         self._plans: dict[object, AttentionPlan] = {}
+        self._sparse_plans: dict[object, SparsePlan] = {}
+        self._unread: set[int] = set()  # This holds the ``id`` of each node whose result the kernels do not need.
         self._angles: dict[object, Array] = {}
         # This identifies the quantised activations that the matmul scratch buffer currently holds.
         self._quantized: object = None
+
+    def preview(self, nodes: Sequence[GgmlTensor], /) -> None:
+        """Find the copies of KV caches that can be skipped, because the kernels read those caches in place."""
+        attends = operator("FLASH_ATTN_EXT")
+        sparse = [node for node in nodes if node.op == attends and kernel_for(node) == SPARSE_ATTENTION]
+        self._unread = unread_copies(nodes, sparse)
 
     def steps(self, node: GgmlTensor) -> Sequence[GgmlTensor] | None:
         """Return the kernel calls that replace ``node``, or None if llama.cpp computes it."""
         is_work = node.flags & COMPUTE and all(node.ne)
         kernel = self._own.kernel_for(node) if is_work else None
         if kernel is None:
-            return None
+            return [] if id(node) in self._unread else None
         self._kept.append(node)
         if kernel == PRODUCT:
             return self._matmul(node)
         if kernel in (ROPE, ROPE_BACK):
             return self._rope(kernel, node)
+        if kernel == SPARSE_ATTENTION:
+            return self._sparse_plan(node).calls(node)
         if kernel == ATTENTION:
             return [self._plan(node).work.call(node)]
         return [self._single_call(kernel, node)]
@@ -148,6 +161,15 @@ class GraphCalls(NodeRule):
             calls.append(self._call("rope_angles", node, frequencies.ctypes.data, self._angles[key].ctypes.data))
         calls.append(self._call(kernel, node, scratch=self._angles[key].ctypes.data))
         return calls
+
+    def _sparse_plan(self, node: GgmlTensor) -> SparsePlan:
+        key = SparsePlan.key_of(node)
+        if key not in self._sparse_plans:
+            own = self._own
+            self._sparse_plans[key] = SparsePlan(
+                node, own.kernels, own.attention_scratch, own.selection_scratch, own.most_threads
+            )
+        return self._sparse_plans[key]
 
     def _plan(self, node: GgmlTensor) -> AttentionPlan:
         key = AttentionPlan.key_of(node)

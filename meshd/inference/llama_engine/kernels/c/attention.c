@@ -9,6 +9,7 @@
  * strides are therefore constants, and the scores of a long context are written once and read once, sequentially.
  */
 #include "attention_task.h"
+#include "cache_cells.h"
 #include "dots.h"
 
 enum {
@@ -47,7 +48,8 @@ static void locate(const Task *task, const Tensor *cache, int64_t head, const in
     const char *data = row_at(cache, 0, head, 0), **rows = task->rows;
     int64_t count = task->cells;
     uint64_t stride = (uint32_t)cache->nb[1];
-    ELEMENTWISE for (int64_t j = 0; j < count; j++) rows[j] = data + (uint32_t)cells[j] * stride;
+    if (cache->extra) NO_UNROLL for (int64_t j = 0; j < count; j++) rows[j] = cell_at(cache, cells[j], head);
+    else ELEMENTWISE for (int64_t j = 0; j < count; j++) rows[j] = data + (uint32_t)cells[j] * stride;
     const char *last = count ? rows[count - 1] : data;
     for (int64_t j = 0; j < PADDING; j++) rows[count + j] = last;
 }

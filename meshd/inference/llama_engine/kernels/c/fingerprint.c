@@ -5,6 +5,7 @@
 #include "formats/format.h"
 #include "indexer.h"
 #include "operators.h"
+#include "selection.h"
 
 #define RARELY_RUN __attribute__((cold, noinline)) /* Cold functions compile faster. */
 
@@ -46,10 +47,14 @@ RARELY_RUN static void compute(Trial *trial, Kernel *kernel, const Tensor *node,
     for (int thread = 0; thread < trial->threads; thread++) kernel(call, thread, trial->threads);
 }
 
-RARELY_RUN static void run(Trial *trial, Kernel *kernel, const Tensor *node, const void *operand, void *scratch) {
-    compute(trial, kernel, node, operand, scratch);
+RARELY_RUN static void hash_result(Trial *trial, const Tensor *node) {
     for (int64_t i = 0; i < node->nb[3] / 4; i++)
         trial->hash = (trial->hash ^ ((const uint32_t *)node->data)[i]) * 1099511628211u;
+}
+
+RARELY_RUN static void run(Trial *trial, Kernel *kernel, const Tensor *node, const void *operand, void *scratch) {
+    compute(trial, kernel, node, operand, scratch);
+    hash_result(trial, node);
 }
 
 /* Create `count` random matrices. The tensor's data is packed. */
@@ -148,6 +153,34 @@ RARELY_RUN static void try_attention(Trial *trial, int type, int64_t rows, int64
     AttentionPlan plan = {list, (const int32_t (*)[2])sees, (const int32_t (*)[2])tasks, count,
                           allocate(trial, size * trial->threads), size};
     run(trial, attend, node, &plan, count > 1 ? split_last_task(trial, &plan, heads, cells) : NULL);
+}
+
+/* Attend to random selections from two joined caches. The mask has two slices, whose cells alternate. */
+RARELY_RUN static void try_selection(Trial *trial, int64_t rows) {
+    int64_t width = 32, heads = 3, columns = 101, slices = 2, window = 37;
+    Tensor *node = tensor(trial, F32, width, heads, rows * slices), *keys = cache(trial, F16, width, window, 1);
+    Tensor *queries = tensor(trial, F32, width, rows, heads * slices), *mask = tensor(trial, F16, columns, rows, slices);
+    Tensor sliced = *node, *with_slices[] = {&sliced, queries, mask};
+    for (int i = 0; i < 3; i++) {
+        with_slices[i]->ne[2] /= slices;
+        with_slices[i]->ne[3] = slices;
+        with_slices[i]->nb[3] /= slices;
+    }
+    keys->extra = cache(trial, F16, width + 16, slices * columns - window, 1);
+    sliced.src[0] = queries, sliced.src[1] = sliced.src[2] = keys, sliced.src[3] = mask;
+    sliced.params[0].real = 0.03f;
+    for (int64_t i = 0; i < columns * rows * slices; i++)
+        ((uint16_t *)mask->data)[i] = random_below(trial, 3) ? MASKED : 0;
+
+    int64_t count = rows * slices, size = attention_scratch(heads, columns, width);
+    Selection selection = {allocate(trial, 4 * count * columns), allocate(trial, 8 * count), columns, slices, 1};
+    int32_t (*tasks)[2] = allocate(trial, 8 * count);
+    for (int64_t i = 0; i < count; i++) tasks[i][0] = (int32_t)(i * heads), tasks[i][1] = (int32_t)((i + 1) * heads);
+    AttentionPlan plan = {selection.cells, (const int32_t (*)[2])selection.sees, (const int32_t (*)[2])tasks, count,
+                          allocate(trial, size * trial->threads), size};
+    compute(trial, list_cells, &sliced, &selection, NULL);
+    compute(trial, attend, &sliced, &plan, NULL);
+    hash_result(trial, node);
 }
 
 RARELY_RUN static void try_storing(Trial *trial, int64_t rows, int64_t width) {
@@ -407,6 +440,7 @@ EXPORT uint64_t fingerprint(int suite, int64_t rows, int threads, char memory[FI
     if (suite == SUITE_FURTHER_WEIGHTS) try_further_weights(&trial, rows);
     if (suite == SUITE_Q8_KV) try_q8_kv(&trial, rows);
     if (suite == SUITE_HEAD_PRODUCTS) try_head_products(&trial, rows);
+    if (suite == SUITE_SPARSE_ATTENTION) try_selection(&trial, rows);
     if (suite == SUITE_INDEXER) try_indexer(&trial, rows);
     if (suite == SUITE_FURTHER_OPERATORS) try_further_operators(&trial, rows);
     return trial.hash;

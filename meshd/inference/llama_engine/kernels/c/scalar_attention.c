@@ -1,5 +1,5 @@
 /* The scalar reference implementation of attention. It replaces attention.c in the `scalar` build. */
-#include "kernels.h"
+#include "cache_cells.h"
 
 EXPORT int64_t attention_scratch(UNUSED int64_t queries, int64_t cells, UNUSED int64_t width) { return 4 * cells; }
 
@@ -40,7 +40,7 @@ KERNEL(attend) {
         const int32_t *cells = plan->cells + plan->sees[row][0];
         int64_t count = plan->sees[row][1] - plan->sees[row][0];
         for (int64_t j = 0; j < count; j++) {
-            const void *key = row_at(k, cells[j], cache_head, 0);
+            const void *key = cell_at(k, cells[j], cache_head);
             int64_t width = k->ne[0];
             float score = k->type == F16 ? half_score(query, scale, key, width) : byte_score(query, scale, key, width);
             scores[j] = cap != 0 ? cap * hyperbolic_tangent(score / cap) : score;
@@ -49,7 +49,7 @@ KERNEL(attend) {
         for (int64_t d = 0; d < v->ne[0]; d++) {
             float sum = 0;
             for (int64_t j = 0; j < count; j++)
-                sum = fused(scores[j], value_at(v->type, row_at(v, cells[j], cache_head, 0), d), sum);
+                sum = fused(scores[j], value_at(v->type, cell_at(v, cells[j], cache_head), d), sum);
             ((float *)row_of(node, i))[d] = fused(sum, factor, 0); /* Adding 0 turns -0 into 0. */
         }
     }
