@@ -13,8 +13,7 @@ from meshd.inference.llama_engine.ggml import F16
 from meshd.inference.llama_engine.graph.cell_lists import I32
 from meshd.inference.llama_engine.kernels import rope
 from meshd.inference.llama_engine.kernels.operators import is_exact_in_library, kernel_for
-from tests.inference.llama.kernels.nodes import tensor
-from tests.inference.llama.kernels.test_operators import PLAIN, assert_has_the_bits, computed, floats, node_of, ours
+from tests.inference.llama.kernels.nodes import PLAIN, assert_has_the_bits, computed, floats, node_of, ours, tensor
 
 pytestmark = pytest.mark.gguf
 

@@ -14,8 +14,7 @@ from meshd.inference.llama_engine.ggml import F16, F32, Q8_0, CpuBackend, Graph,
 from meshd.inference.llama_engine.graph.cell_lists import I32
 from meshd.inference.llama_engine.graph.top_k import select_top_k
 from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
-from tests.inference.llama.kernels.nodes import tensor
-from tests.inference.llama.kernels.test_operators import RNG, assert_has_the_bits, computed, floats, node_of, ours
+from tests.inference.llama.kernels.nodes import RNG, assert_has_the_bits, computed, floats, node_of, ours, tensor
 
 pytestmark = pytest.mark.gguf
 

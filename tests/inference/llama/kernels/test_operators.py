@@ -1,7 +1,6 @@
 """The small operators against the library's, with parameters and values that the tiny models do not have."""
 
 import struct
-from contextlib import closing
 
 import numpy as np
 import pytest
@@ -11,44 +10,15 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 import gguf
 
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.ggml import COMPUTE, F16, Q8_0, CpuBackend, Graph, operator
+from meshd.inference.llama_engine.ggml import F16, Q8_0
 from meshd.inference.llama_engine.graph.cell_lists import I32, LIST, MASKED
 from meshd.inference.llama_engine.kernels import rope
 from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
-from tests.inference.llama.kernels.nodes import tensor
+from tests.inference.llama.kernels.nodes import PLAIN, RNG, assert_has_the_bits, computed, floats, node_of, ours, tensor
 
 pytestmark = pytest.mark.gguf
 
-RNG = np.random.default_rng(1)
 WIDE = np.concatenate([RNG.standard_normal(80) * 3, [0, -0.0, 1e-30, 25, -25, 70, -70, 200, -200, 1e9, -1e9]])
-PLAIN = rope.RopeParameters(0, 32, rope.HALVES, 0, 4096, 10000, 1, 0, 1, 32, 1, 0, 0, 0, 0, 0)
-
-
-def node_of(name, result, sources, params=b""):
-    node = tensor(result).with_sources(sources)
-    node.values = result
-    node.op = operator(name)
-    node.flags = COMPUTE
-    node.op_params[:] = struct.unpack("16i", params.ljust(64, b"\0"))
-    return node
-
-
-def ours(kernels, node):
-    translation = GraphCalls(SliceKernels(kernels, [], []))
-    calls = translation.steps(node)
-    translation.prepare()
-    return computed(calls, node)
-
-
-def computed(nodes, node):
-    node.values[:] = 0
-    with closing(CpuBackend(2)) as backend:
-        backend.compute(Graph(nodes))
-    return node.values.copy()
-
-
-def floats(*shape):
-    return RNG.standard_normal(shape, np.float32)
 
 
 @pytest.mark.parametrize(
@@ -96,13 +66,6 @@ def test_activations_hold_far_from_zero(builds, number, exact):
 def of_any_size(*shape):
     """With zeros of both signs, subnormal numbers, and products that overflow."""
     return np.ldexp(floats(*shape), RNG.choice([-170, -135, -70, 0, 0, 0, 70], shape).astype(np.int32))
-
-
-def assert_has_the_bits(builds, node, expected):
-    for kernels in builds:
-        found = ours(kernels, node).reshape(expected.shape)
-        np.testing.assert_array_equal(found, expected)
-        assert (np.signbit(found) == np.signbit(expected))[expected == 0].all()
 
 
 @pytest.mark.parametrize("shape", [(2, 4, 6, 74), (2, 4, 6, 1), (1, 1, 1, 74), (1, 2, 3, 37), (1, 1, 1, 1)])
