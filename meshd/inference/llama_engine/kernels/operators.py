@@ -26,6 +26,8 @@ INDEXER, FLOAT_PRODUCT, ARGSORT, TOP_K = "indexer_scores", "multiply_floats", "a
 """The names of the kernels that need only a scratch buffer in addition to their graph node."""
 INDEXER_ROTATION: Final = "indexer_hadamard"
 """The name for an indexer's use of the ``hadamard`` kernel, which needs a two-dimensional view of the node."""
+KEY_ROWS_OPERAND: Final = 4
+"""The index of an operand that meshd may add to an indexer. It lists the row of the keys for each score."""
 
 _MAX_EXPERTS: Final = 1024  # The matmul kernel supports at most this many experts. The value must match kernels.h.
 # An MoE matmul may have at most this many input rows, because the kernel counts each expert's rows in 16 bits.
@@ -238,7 +240,12 @@ def _indexer(node: GgmlTensor) -> str | None:
     queries, keys, weights, mask = (node.source(index) for index in range(4))
     width, heads, tokens, streams = queries.ne
     cells = node.ne[0]
-    has_keys = _has_key_rows(keys) and keys.ne[:] == [width, 1, cells, streams]
+    if node.src[KEY_ROWS_OPERAND]:
+        rows = node.source(KEY_ROWS_OPERAND)
+        has_cells = _has_contiguous_rows(rows, I32) and rows.ne[:] == [cells, 1, 1, 1] and keys.ne[2] > 0
+    else:
+        has_cells = keys.ne[2] == cells
+    has_keys = has_cells and _has_key_rows(keys) and keys.ne[:2] == [width, 1] and keys.ne[3] == streams
     has_weights = heads > 0 and weights.ne[:] == [heads, tokens, 1, streams]
     has_mask = _has_contiguous_rows(mask, F16) and mask.ne[:3] == [cells, tokens, 1] and mask.ne[3] > 0
     fits = has_keys and has_weights and has_mask and node.ne[1:] == [tokens, 1, streams]

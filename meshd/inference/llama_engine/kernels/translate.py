@@ -14,6 +14,7 @@ from meshd.inference.llama_engine.kernels.joined_caches import unread_copies
 from meshd.inference.llama_engine.kernels.native import Kernels, Scratch, lazy_zeros
 from meshd.inference.llama_engine.kernels.operators import ATTENTION, PRODUCT, ROPE, ROPE_BACK, kernel_for
 from meshd.inference.llama_engine.kernels.packed import PackedMatrices
+from meshd.inference.llama_engine.kernels.pooled_keys import without_gathers
 from meshd.inference.llama_engine.kernels.sparse_attention import SPARSE_ATTENTION, SparsePlan
 from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.gguf.writer import Part
@@ -71,6 +72,7 @@ class GraphCalls(NodeRule):
         self._plans: dict[object, AttentionPlan] = {}
         self._sparse_plans: dict[object, SparsePlan] = {}
         self._unread: set[int] = set()  # This holds the ``id`` of each node whose result the kernels do not need.
+        self._replacements: dict[int, GgmlTensor] = {}  # This maps the ``id`` of a node to a cheaper one.
         self._angles: dict[object, Array] = {}
         # This identifies the quantised activations that the matmul scratch buffer currently holds.
         self._quantized: object = None
@@ -80,9 +82,15 @@ class GraphCalls(NodeRule):
         attends = operator("FLASH_ATTN_EXT")
         sparse = [node for node in nodes if node.op == attends and kernel_for(node) == SPARSE_ATTENTION]
         self._unread = unread_copies(nodes, sparse)
+        self._replacements = without_gathers(nodes)
 
     def steps(self, node: GgmlTensor) -> Sequence[GgmlTensor] | None:
         """Return the kernel calls that replace ``node``, or None if llama.cpp computes it."""
+        if (replacement := self._replacements.get(id(node))) is not None:
+            return self._calls(replacement) or [replacement]
+        return self._calls(node)
+
+    def _calls(self, node: GgmlTensor) -> Sequence[GgmlTensor] | None:
         is_work = node.flags & COMPUTE and all(node.ne)
         kernel = self._own.kernel_for(node) if is_work else None
         if kernel is None:

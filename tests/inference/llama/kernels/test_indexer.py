@@ -1,5 +1,6 @@
 """The kernels that select tokens for sparse attention: scores, rotation, pooling and ranking."""
 
+import ctypes
 import struct
 from contextlib import closing
 
@@ -122,6 +123,28 @@ def test_more_threads_change_no_result_even_beyond_the_planned_number(builds, pl
                 node.values[:] = 0
                 backend.compute(graph)
                 np.testing.assert_array_equal(node.values, expected)
+
+
+@pytest.mark.parametrize("obstacle", [None, "another reader", "a write to the cache", "no cache"])
+def test_pooled_keys_are_scored_in_their_cache_where_that_is_safe(builds, obstacle):
+    cache = key_tensor(floats(300, 32), F16)
+    cache.name = b"leaf_1" if obstacle == "no cache" else b"cache_idx_k_l3"
+    rows = RNG.integers(300, size=70, dtype=np.int32)
+    gather = node_of("GET_ROWS", floats(70, 32), {0: cache, 1: tensor(rows, I32)})
+    keys = node_of("RESHAPE", gather.values[:, None], {0: gather})
+    node = indexer(floats(1, 5, 4, 32), floats(1, 70, 32), floats(1, 5, 4), np.tri(5, 70, 60, bool))
+    node.src[1] = ctypes.addressof(keys)
+    computed([gather], gather)
+    expected = ours(builds[0], node)
+
+    between = node_of("CPY", floats(70, 1, 32), {0: keys} if obstacle == "another reader" else {})
+    between.view_src = ctypes.addressof(cache) if obstacle == "a write to the cache" else None
+    rule = GraphCalls(SliceKernels(builds[0], [], []))
+    rule.preview([gather, keys, between, node])
+    assert (rule.steps(gather) is None) == bool(obstacle)
+    computed(rule.steps(gather) or [gather], gather)
+    rows[:] = 0  # llama.cpp may reuse this memory after the gather.
+    np.testing.assert_array_equal(computed(rule.steps(node), node), expected)
 
 
 def hard_rows(length):

@@ -197,6 +197,17 @@ RARELY_RUN static void try_storing(Trial *trial, int64_t rows, int64_t width) {
     run(trial, store_rows, node, NULL, NULL);
 }
 
+/* Make an indexer find its keys through a list of rows in a reversed view, which must not change its scores. */
+RARELY_RUN static void list_key_rows(Trial *trial, Tensor *node) {
+    Tensor *keys = allocate(trial, sizeof *keys), *rows = allocate(trial, sizeof *rows);
+    int32_t last = (int32_t)node->ne[0] - 1;
+    *keys = *node->src[1];
+    keys->data = row_at(keys, 0, last, 0), keys->nb[2] = -keys->nb[2];
+    rows->data = allocate(trial, 4 * node->ne[0]);
+    for (int32_t i = 0; i <= last; i++) ((int32_t *)rows->data)[i] = i ? last - i : -1;
+    node->src[1] = keys, node->src[4] = rows;
+}
+
 /* Score keys with both of the indexer's kernels. Two sessions share the first 50 cells, and take turns in the rest. */
 RARELY_RUN static void try_scoring(Trial *trial, int type, int64_t rows, int64_t heads, int64_t width, int64_t cells) {
     Tensor *node = tensor(trial, F32, cells, rows, 1), *mask = tensor(trial, F16, cells, rows, 1);
@@ -209,6 +220,7 @@ RARELY_RUN static void try_scoring(Trial *trial, int type, int64_t rows, int64_t
         if (i % cells >= 50 && i % cells % 2 != i / cells % 2) ((uint16_t *)mask->data)[i] = MASKED_HALF;
     if (rows > 1) *(float *)node->src[2]->data = INFINITY; /* Some scores become NaN. */
     void *scratch = allocate(trial, scoring_scratch(width) * trial->threads);
+    if (rows % 2) list_key_rows(trial, node);
     run(trial, indexer_scores, node, NULL, scratch);
 
     Tensor *product = tensor(trial, F32, cells, heads, 2);

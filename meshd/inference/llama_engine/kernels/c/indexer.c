@@ -25,12 +25,13 @@ enum {
 
 /* The scratch memory of one thread. */
 typedef struct {
-    uint32_t viewers[TASK_CELLS];          /* Bit t is set if the task's token t may attend to the cell. */
-    int32_t cells[TASK_CELLS + 2 * STRIP]; /* These cells are being scored. They count from the task's first cell. */
-    const char *next_keys[STRIP];          /* These are prefetched while the current strip is multiplied. */
+    uint32_t viewers[TASK_CELLS];             /* Bit t is set if the task's token t may attend to the cell. */
+    int32_t cells[TASK_CELLS];                /* These cells are being scored. They count from the task's first. */
+    const char *keys[TASK_CELLS + 2 * STRIP]; /* These point to the keys of `cells`. */
+    const char **next_keys;                   /* These keys are prefetched while the current strip is multiplied. */
     int64_t prefetched, key_bytes;
     floats products[QUERIES][VECTORS];
-    floats strip[][VECTORS];               /* The first index is the dimension. */
+    floats strip[][VECTORS];                  /* The first index is the dimension. */
 } Workspace;
 
 EXPORT int64_t scoring_scratch(int64_t width) {
@@ -44,22 +45,22 @@ static int64_t cells_per_task(int64_t cells, int64_t groups, int threads) {
     return smaller(round_up(parts_of(cells * groups, TASKS_PER_THREAD * threads), STRIP), TASK_CELLS);
 }
 
-/* Repeat the last of `count` cells, so that the last strip is whole and has a successor to prefetch. */
-INLINE void pad_cells(int32_t *cells, int64_t count) {
-    int32_t last = cells[count - 1];
-    for (int j = 0; j < 2 * STRIP; j++) cells[count + j] = last;
+/* Repeat the last of `count` keys, so that the last strip is whole and has a successor to prefetch. */
+INLINE void pad_keys(const char **keys, int64_t count) {
+    const char *last = keys[count - 1];
+    for (int j = 0; j < 2 * STRIP; j++) keys[count + j] = last;
 }
 
-/* Fill the strip with the keys at `data + cells[j] * stride`, and locate those of the next strip. */
-APART void read_strip(Workspace *space, const Tensor *k, const char *data, int64_t stride, const int32_t *cells) {
+/* Fill the strip with the workspace's keys, starting at `first`. They have the type and width of `k`. */
+APART void read_strip(Workspace *space, const Tensor *k, int64_t first) {
     int type = k->type;
     int64_t width = k->ne[0];
-    NO_UNROLL for (int j = 0; j < STRIP; j++) space->next_keys[j] = data + cells[STRIP + j] * stride;
+    space->next_keys = space->keys + first + STRIP;
     space->prefetched = 0;
     space->key_bytes = type == F32 ? 4 * width : head_bytes(type, width);
-    NO_UNROLL for (int v = 0; v < VECTORS; v++, cells += LANES) {
+    NO_UNROLL for (int v = 0; v < VECTORS; v++) {
         const char *keys[LANES];
-        EACH(i, LANES) keys[i] = data + cells[i] * stride;
+        EACH(i, LANES) keys[i] = space->keys[first + v * LANES + i];
         int64_t d = 0;
         for (; d + LANES <= width; d += LANES) {
             floats square[LANES];
@@ -111,8 +112,8 @@ APART void multiply_strip(Workspace *space, const Tensor *q, const char *first, 
 
 /* A task scores `cells` consecutive cells for `tokens` consecutive tokens. */
 typedef struct {
-    int64_t stream, first_token, tokens, cells;
-    const char *keys, *masks; /* These and `scores` point to the data of the task's first cell and token. */
+    int64_t stream, first_token, tokens, first_cell, cells;
+    const char *masks; /* This and `scores` point to the data of the task's first cell and token. */
     char *scores;
 } Task;
 
@@ -162,8 +163,8 @@ APART void read_masks(Workspace *space, const Tensor *node, const Task *task) {
 /* Score the cells that the task's token `last` may attend to, but none of its later tokens. Under a causal mask these
  * are the cells of one session, so no token is multiplied by another session's keys, however the cells interleave. */
 APART void score_session(Workspace *space, const Tensor *node, const Task *task, int last) {
-    const Tensor *k = node->src[1];
-    int64_t cells = task->cells, count = 0;
+    const Tensor *k = node->src[1], *rows = node->src[4];
+    int64_t first = task->first_cell, cells = task->cells, count = 0;
     uint32_t viewers = 0;
     ELEMENTWISE for (int64_t j = 0; j < cells; j++) viewers |= space->viewers[j] >> last == 1 ? space->viewers[j] : 0;
     if (!viewers) return;
@@ -171,9 +172,12 @@ APART void score_session(Workspace *space, const Tensor *node, const Task *task,
         space->cells[count] = j;
         count += space->viewers[j] >> last == 1;
     }
-    pad_cells(space->cells, count);
+    const char *keys = row_at(k, 0, 0, task->stream);
+    NO_UNROLL for (int64_t j = 0; j < count; j++)
+        space->keys[j] = keys + key_row(k, rows, first + space->cells[j]) * k->nb[2];
+    pad_keys(space->keys, count);
     for (int64_t at = 0; at < count; at += STRIP) {
-        read_strip(space, k, task->keys, k->nb[2], space->cells + at);
+        read_strip(space, k, at);
         for (uint32_t left = viewers; left; left &= left - 1)
             score_strip(space, node, task, __builtin_ctz(left), space->cells + at, (int)smaller(STRIP, count - at));
     }
@@ -191,8 +195,8 @@ KERNEL(indexer_scores) {
             .stream = stream,
             .first_token = token,
             .tokens = smaller(tokens, node->ne[1] - token),
+            .first_cell = cell,
             .cells = smaller(cells, node->ne[0] - cell),
-            .keys = row_at(node->src[1], 0, cell, stream),
             .masks = (const char *)row_at(masks, token, 0, stream % masks->ne[3]) + 2 * cell,
             .scores = (char *)row_at(node, token, 0, stream) + 4 * cell,
         };
@@ -218,10 +222,10 @@ KERNEL(multiply_floats) {
         int64_t first = i % ranges * cells, count = smaller(cells, node->ne[0] - first);
         int64_t i2 = i / ranges % node->ne[2], i3 = i / ranges / node->ne[2];
         const char *keys = row_at(k, first, i2 / (node->ne[2] / k->ne[2]), i3 / (node->ne[3] / k->ne[3]));
-        NO_UNROLL for (int32_t j = 0; j < count; j++) space->cells[j] = j;
-        pad_cells(space->cells, count);
+        NO_UNROLL for (int32_t j = 0; j < count; j++) space->keys[j] = keys + j * k->nb[1];
+        pad_keys(space->keys, count);
         for (int64_t at = 0; at < count; at += STRIP) {
-            read_strip(space, k, keys, k->nb[1], space->cells + at);
+            read_strip(space, k, at);
             for (int64_t row = 0; row < node->ne[1]; row++) {
                 if (row % QUERIES == 0) multiply_strip(space, q, row_at(q, row, i2, i3), node->ne[1] - row);
                 float *results = row_at(node, row, i2, i3);

@@ -14,6 +14,12 @@ KERNEL(indexer_scores);
 /* Multiply two computed tensors in float32. The rows of the first have the role of keys. */
 KERNEL(multiply_floats);
 
+/* Return the row of the keys that belongs to a cell. `rows` is null, or is the list that pooled_keys.py adds to an
+ * indexer as `src[4]`. A number that is out of range selects the last row. */
+INLINE int64_t key_row(const Tensor *keys, const Tensor *rows, int64_t cell) {
+    return rows ? smaller(((const uint32_t *)rows->data)[cell], keys->ne[2] - 1) : cell;
+}
+
 /* Return value `d` of a key in F32, F16 or Q8_0. The conversion never rounds. */
 INLINE float key_value(int type, const char *key, int64_t d) {
     if (type == F32) return ((const float *)key)[d];

@@ -16,9 +16,10 @@ KERNEL(indexer_scores) {
         const float *weights = row_at(node->src[2], token, 0, stream);
         const uint16_t *mask = row_at(masks, token, 0, stream % masks->ne[3]);
         for (int64_t cell = 0; cell < node->ne[0]; cell++) {
+            const char *key = row_at(k, 0, key_row(k, node->src[4], cell), stream);
             float score = 0;
             for (int64_t head = 0; head < q->ne[1]; head++) {
-                float product = dot(row_at(q, head, token, stream), k->type, row_at(k, 0, cell, stream), k->ne[0]);
+                float product = dot(row_at(q, head, token, stream), k->type, key, k->ne[0]);
                 score = fused(product > 0 ? product : 0, weights[head], score);
             }
             ((float *)row_of(node, row))[cell] = masked_score(score, half_at(mask + cell));
