@@ -14,11 +14,11 @@ FOLDER = os.environ.get("LLAMA_BIN")
 _HOST = "127.0.0.1"
 
 
-def share_libraries():
-    """Make meshd use the server's libraries. Raises RuntimeError if there is no server."""
+def server_folder():
+    """Return the server's folder. Raises RuntimeError if none was named."""
     if not FOLDER:
         raise RuntimeError("LLAMA_BIN must name the folder of llama-server")
-    os.environ["LLAMA_CPP_LIB_PATH"] = FOLDER
+    return FOLDER
 
 
 @contextmanager

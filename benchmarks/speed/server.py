@@ -68,7 +68,7 @@ class Chat(Streamed):
 
 
 def run():
-    llama_server.share_libraries()
+    os.environ["LLAMA_CPP_LIB_PATH"] = llama_server.server_folder()
     for name in MODELS:
         bench = Bench(file_of(name))
         for part in PARTS:
