@@ -115,10 +115,13 @@ KERNEL(quantize) {
         int64_t place = is_routed ? places[larger(0, expert)]++ : row;
         if (row < begin) continue;
         routing->rows[place] = (SortedRow){(uint32_t)row, expert >= 0};
-        const float *x = input_of(node, row);
+        const float *x = input_of(node, row), *next_x = input_of(node, smaller(row + 1, end - 1));
         NO_UNROLL for (int64_t at = 0; at < width; at += SPAN) {
             char *to = inputs + (at / SPAN * rows + place) * input_size(format);
             int64_t count = smaller(SPAN, width - at);
+            /* The rows of one head are far apart, so the CPU's own prefetcher cannot follow them. */
+            const float *next = at + SPAN < width ? x + at + SPAN : next_x;
+            UNROLL for (int i = 0; i < SPAN; i += 16) __builtin_prefetch(next + i, 0, TO_L2);
             if (format->values == 1) for (int64_t i = 0; i < count; i++) ((float *)to)[i] = x[at + i];
             else if (x == last_x) *(Input *)to = ((Input *)to)[last_place - place];
             else quantize_span(format, x + at, count, (Input *)to);

@@ -15,6 +15,7 @@ enum {
     FEW_ROWS = 4,                   /* A single tile's accumulators fit for this many. */
     GROUPS = SPAN / GROUP,
     AHEAD_BYTES = 8192, /* Weights are prefetched this far ahead. */
+    TO_L2 = 2,          /* This argument of `__builtin_prefetch` selects the second-level cache. */
 };
 
 /* ---- Inputs ---- */
@@ -34,10 +35,17 @@ typedef struct {
 /* Return the index of a part's sum. In each set of four parts the even ones come first, to match `byte_pairs`. */
 INLINE int64_t sum_place(int64_t part) { return (part & ~3) | (part & 1) << 1 | (part & 2) >> 1; }
 
+/* Return the sum of 16 or 32 signed bytes. Compilers do not vectorise the plain loop. The bytes are offset by 128, so
+ * that four partial sums can share a 64-bit word, and the multiplication adds those four. */
 INLINE int16_t sum_of(const int8_t *bytes, int n) {
-    int16_t sum = 0;
-    for (int i = 0; i < n; i++) sum += bytes[i];
-    return sum;
+    typedef uint64_t Sixteen __attribute__((vector_size(16)));
+    const uint64_t fields = 0x0001000100010001;
+    Sixteen sums = {0};
+    for (int i = 0; i < n; i += 16) {
+        Sixteen offset = LOAD(Sixteen, bytes + i) ^ 0x8080 * fields;
+        sums += (offset & 0xff * fields) + (offset >> 8 & 0xff * fields);
+    }
+    return (int16_t)((int)((sums[0] + sums[1]) * fields >> 48) - 128 * n);
 }
 
 static void quantize_span(const Format *format, const float *x, int64_t count, Input *restrict input) {
@@ -96,6 +104,27 @@ INLINE shorts byte_pairs(words bytes, int odd) { return (shorts)(odd ? bytes : b
 
 INLINE void prefetch(const uint8_t *weights, int64_t size) {
     UNROLL for (int at = 0; at < size; at += 64) __builtin_prefetch(weights + AHEAD_BYTES + at);
+}
+
+/* Weights that are prefetched gradually while an unpacked span is multiplied. Unpacking is too short to hide a read
+ * from main memory, which matters when an expert has only a few rows. */
+typedef struct { const uint8_t *next; int64_t step; } Upcoming;
+
+enum {
+    PREFETCHES = LANES / 8 + 1, /* This many cache lines are prefetched while one group is multiplied. */
+    MOST_PREFETCHING_ROWS = 48, /* With more rows, the extra instructions cost more than they save. */
+};
+
+INLINE Upcoming upcoming_after(const Format *format, const Packed *packed, int64_t rows) {
+    uint32_t size = (uint32_t)bytes_in(format, SPAN) * PANEL, steps = ((uint32_t)rows + ROWS - 1) / ROWS * GROUPS;
+    int64_t step = rows <= MOST_PREFETCHING_ROWS ? smaller(size / steps, 64 * PREFETCHES) : 0;
+    return (Upcoming){packed->bytes + AHEAD_BYTES + size, step};
+}
+
+INLINE void prefetch_some(Upcoming *upcoming) {
+    if (!upcoming->step) return;
+    UNROLL for (int i = 0; i < PREFETCHES; i++) __builtin_prefetch(upcoming->next + 64 * i, 0, TO_L2);
+    upcoming->next += upcoming->step;
 }
 
 /* Unpack everything in a 256-weight block except its quantised codes. */
@@ -192,11 +221,12 @@ INLINE void finish_block_of_256(const Format *format, Shape shape, const Span *s
 }
 
 INLINE void add_block_of_256(const Format *format, Shape shape, const Span *spans, const Input *x,
-                             floats out[][TILES]) {
+                             Upcoming *upcoming, floats out[][TILES]) {
     ints sums[ROWS][TILES];
     EACH_SUM(shape) sums[r][t] = (ints){0};
     NO_UNROLL for (int64_t index = 0; index < GROUPS; index++) {
         const Group *groups[TILES] = {spans[0].groups + index, spans[1].groups + index};
+        prefetch_some(upcoming);
         add_group_of_256(format, shape, groups, spans, x, index, sums);
     }
     finish_block_of_256(format, shape, spans, x, sums, out);
@@ -281,9 +311,11 @@ INLINE void add_floats(const Format *format, Shape shape, const Packed *packed, 
 
 /* After unpacking, all types with 256-weight blocks share this function. */
 static __attribute__((noinline)) void add_blocks_of_256(const Format *format, Summing summing, const Span *spans,
-                                                        const Input *x, int64_t rows, floats out[restrict][TILES]) {
+                                                        const Input *x, int64_t rows, Upcoming upcoming,
+                                                        floats out[restrict][TILES]) {
 #define WITH(SUMMING) \
-    if (summing == (SUMMING)) IN_REGISTERS(rows, SUMMING, add_block_of_256(format, shape, spans, x + row, out + row))
+    if (summing == (SUMMING)) \
+        IN_REGISTERS(rows, SUMMING, add_block_of_256(format, shape, spans, x + row, &upcoming, out + row))
     SUMMINGS(WITH)
 #undef WITH
 }
@@ -306,7 +338,8 @@ INLINE void multiply_span(const Format *format, const Packed *packed, const void
         add_to_few_rows(format, 4, packed, x, spans, out);
     } else {
         unpack_spans(format, packed, spans);
-        if (format->values == SPAN) add_blocks_of_256(format, summing, spans, x, rows, out);
+        Upcoming upcoming = upcoming_after(format, packed, rows);
+        if (format->values == SPAN) add_blocks_of_256(format, summing, spans, x, rows, upcoming, out);
         else IN_REGISTERS(rows, summing, add_small_blocks(format, shape, spans, packed->count, x + row, out + row))
     }
 }
