@@ -26,6 +26,8 @@ class Pi(Foreign):
         root = debian.unpacked_root("arm64", "python3", "libstdc++6", "libgomp1")
         native = debian.unpacked_root("amd64", "qemu-user", "python3")
         self._qemu = native / "usr/bin/qemu-aarch64"
+        # This command runs the Pi's Python on this machine's files, without booting the device.
+        self.bare_python = (self._qemu, "-cpu", PROCESSORS[model], "-L", root, root / "usr/bin/python3")
         self.layers = (_bytecode(root, native), root)
         self.wheels = package_index.wheels("aarch64")
         self.archive = libraries.archive(libraries.ARM)
