@@ -25,17 +25,22 @@ MAX_DECODE_QUERIES: Final = 128
 _MAX_PREFILL_QUERIES: Final = 96
 # A prefill task with fewer queries would spend more time reading the KV cache than computing.
 _MIN_PREFILL_QUERIES: Final = 24
-# This limits the attention scores of a prefill task, unless it is already down to `_MIN_PREFILL_QUERIES`.
+# Wider heads get one query for this many dimensions. The scores then take a quarter of the memory of the F16 keys.
+_DIMENSIONS_PER_QUERY: Final = 8
+# This limits the attention scores of a prefill task, unless it is already down to its minimum of queries.
 _MAX_PREFILL_SCORES: Final = 1 << 19
 # Reading a cell takes about as long as computing this many queries on it.
 _READ_COST: Final = 8
-# Tasks stay whole if no thread then gets more than this multiple of its share.
-_MAX_IMBALANCE: Final = 1.15
+# Tasks stay whole if no thread then gets more than this multiple of its share. A split costs about as much.
+_MAX_IMBALANCE: Final = 1.2
 # Keys with fewer elements per head stay in the CPU's caches, where rereading them costs less than a split.
 _MIN_SPLIT_ELEMENTS: Final = 1 << 19
+# From this length on, rereading the cache and uneven tasks are avoided even if every thread has enough queries.
+_LONG_CONTEXT_CELLS: Final = 32_768
 # Each thread gets about this many spans of keys, so that a faster core can take more of them.
 _KEY_SPANS_PER_THREAD: Final = 8
-# A span of values is long enough to repay fetching the sums from another core, and fits in the L2 cache.
+# A span of values is long enough to repay fetching the sums from another core, and fits in the L2 cache. It must not
+# exceed ``SPAN_CELLS`` in attention_task.h.
 VALUE_SPAN_CELLS: Final = 256
 
 
@@ -65,7 +70,8 @@ class AttentionTask(NamedTuple):
     def divided(self, parts: int) -> list[AttentionTask]:
         """Return at most ``parts`` tasks of about equal size that cover the same queries."""
         step = -(-self.queries // parts)
-        if _MIN_PREFILL_QUERIES < step < _MAX_PREFILL_QUERIES:
+        # Rounding up fills the registers better, but would make two halves unequal.
+        if parts > 2 and _MIN_PREFILL_QUERIES < step < _MAX_PREFILL_QUERIES:
             step += -step % _QUERIES_AT_ONCE
         starts = range(self.begin, self.end, step)
         return [AttentionTask(begin, min(begin + step, self.end), self.cells) for begin in starts]
@@ -92,9 +98,9 @@ def divide(heads: HeadLayout, groups: Sequence[tuple[int, int]], threads: int) -
     for group in undivided:
         own_threads = -(-threads * group.cost // total)
         is_decode = _is_decode(group, heads, threads)
-        parts = -(-group.queries // (MAX_DECODE_QUERIES if is_decode else _prefill_queries(group.cells)))
-        has_enough_spans = 2 * parts * group.cells >= own_threads * VALUE_SPAN_CELLS
-        if is_decode and has_enough_spans and group.cells * heads.width >= _MIN_SPLIT_ELEMENTS:
+        most = MAX_DECODE_QUERIES if is_decode else _prefill_queries(group.cells, heads.width)
+        parts = -(-group.queries // most)
+        if is_decode and _may_split(group, heads, own_threads):
             long += group.divided(parts)
         else:
             whole += group.divided(max(parts, own_threads))
@@ -109,8 +115,18 @@ def _is_decode(group: AttentionTask, heads: HeadLayout, threads: int) -> bool:
     return group.queries == heads.group or group.queries * heads.cache_heads <= max(MAX_DECODE_QUERIES, held_in_prefill)
 
 
-def _prefill_queries(cells: int) -> int:
-    return min(max(_MAX_PREFILL_SCORES // max(cells, 1), _MIN_PREFILL_QUERIES), _MAX_PREFILL_QUERIES)
+def _may_split(group: AttentionTask, heads: HeadLayout, threads: int) -> bool:
+    """Whether splitting a group's cells is better than dividing its queries, given ``threads`` per KV head."""
+    if group.cells >= _LONG_CONTEXT_CELLS:
+        return True
+    lacks_queries = threads > 1 and group.queries < threads * _MIN_PREFILL_QUERIES
+    has_enough_spans = 2 * group.cells >= threads * VALUE_SPAN_CELLS
+    return lacks_queries and has_enough_spans and group.cells * heads.width >= _MIN_SPLIT_ELEMENTS
+
+
+def _prefill_queries(cells: int, width: int) -> int:
+    least = max(_MIN_PREFILL_QUERIES, width // _DIMENSIONS_PER_QUERY)
+    return min(max(_MAX_PREFILL_SCORES // max(cells, 1), least), _MAX_PREFILL_QUERIES)
 
 
 def imbalance(costs: Sequence[int], threads: int) -> float:

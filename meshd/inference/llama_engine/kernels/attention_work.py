@@ -22,6 +22,9 @@ from meshd.inference.llama_engine.kernels.native import Kernels, Scratch
 
 # This mirrors the C struct ``Split`` in attention_split.h.
 _SPLIT: Final = np.dtype([("queries", "i4", 2), ("head", "i8"), ("scratch", "u8"), ("tops", "u4", MAX_DECODE_QUERIES)])
+# With this many threads, each waits for a stalled one about as long as summing all values alone would take. Fewer
+# threads give up sooner, because they lose less by it.
+_PATIENT_THREADS: Final = 8
 _NO_SPANS: Final = np.zeros((0, 3), np.int32)
 
 
@@ -47,6 +50,7 @@ class _SplitPlan(ctypes.Structure):
         ("value_spans", ctypes.c_void_p),
         ("key_span_count", ctypes.c_int64),
         ("value_span_count", ctypes.c_int64),
+        ("equal_splits", ctypes.c_int64),
         ("patience", ctypes.c_int64),
         ("scored_spans", ctypes.c_int64),
         ("finished_threads", ctypes.c_int64),
@@ -124,8 +128,10 @@ class AttentionWork:
         shared.value_spans = self.value_spans.ctypes.data
         shared.key_span_count = len(self.key_spans)
         shared.value_span_count = len(self.value_spans)
-        # A thread waits at most about as long as it would take to sum all values alone.
-        shared.patience = self._heads.width * sum(task.cost for task, _ in splits)
+        are_equal = len({task.cost for task in division.split}) == 1
+        shared.equal_splits = len(splits) if are_equal else 0
+        serial_cost = self._heads.width * sum(task.cost for task, _ in splits)
+        shared.patience = serial_cost * min(self._threads, _PATIENT_THREADS) // _PATIENT_THREADS
 
     def _bytes_for(self, queries: int, cells: int) -> int:
         return int(self._kernels.attention_scratch(queries, cells, self._heads.width))

@@ -9,7 +9,7 @@ import numpy as np
 from meshd.inference.llama_engine.ggml import F16, CpuBackend, GgmlTensor, Graph
 from meshd.inference.llama_engine.kernels.attention_division import imbalance
 from meshd.inference.llama_engine.kernels.attention_work import AttentionWork
-from meshd.inference.llama_engine.kernels.native import Scratch
+from meshd.inference.llama_engine.kernels.native import Scratch, lazy_zeros
 from tests.inference.llama.kernels.nodes import tensor
 
 
@@ -56,7 +56,9 @@ def _cache(rng, kind, heads, cells, width):
         blocks = rng.integers(0, 256, (_DISTINCT_CELLS, width // 32, 34), np.uint8)
         blocks[..., 1] = 0x22  # The scales are about 1/80.
         rows = blocks.reshape(_DISTINCT_CELLS, -1)
-    made = tensor(rows[np.arange(heads * cells).reshape(heads, cells) % _DISTINCT_CELLS], kind)
+    memory = lazy_zeros(heads * cells * rows[0].nbytes).view(rows.dtype).reshape(heads, cells, -1)
+    numbers = np.arange(heads * cells).reshape(heads, cells) % _DISTINCT_CELLS
+    made = tensor(rows.take(numbers, 0, out=memory, mode="clip"), kind)
     made.ne[0] = width
     made.nb[0] = 2 if kind == F16 else 34
     return made

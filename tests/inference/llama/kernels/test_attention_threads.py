@@ -55,10 +55,18 @@ def test_whole_and_split_tasks_give_the_defined_bits(builds, scalar, *, kind, sh
     node = attention_node(shape, kind, cells, rows)
     defined = result_bits(causal_work(scalar, node, cells, 1), node, 1)
     for kernels in builds:
-        whole, split = (causal_work(kernels, node, cells, threads) for threads in (1, 5))
+        whole, split = (causal_work(kernels, node, cells, threads) for threads in (1, 7))
         assert len(whole.splits) == len(split.tasks) == 0
-        for work, threads in ((whole, 1), (split, 1), (split, 2), (split, 7)):
+        for work, threads in ((whole, 1), (split, 1), (split, 3), (split, 9)):
             np.testing.assert_array_equal(result_bits(work, node, threads), defined)
+
+
+def test_a_prefill_of_wide_heads_gives_the_bits_of_small_tasks(builds):
+    """Tasks with many queries transpose their keys a panel at a time. The last panel here is partial."""
+    node = attention_node(HeadShape(20, 1, 208, 144, latent=True), F16, 150, 5)
+    for kernels in builds:
+        large, small = (result_bits(causal_work(kernels, node, 150, threads), node, 1) for threads in (1, 25))
+        np.testing.assert_array_equal(large, small)
 
 
 def test_rows_may_list_fewer_cells_than_planned(builds):
@@ -66,13 +74,13 @@ def test_rows_may_list_fewer_cells_than_planned(builds):
     node = attention_node(SHAPES["deepseek-v4"], F16, 5000, 3)
     cells = np.random.default_rng(0).permutation(5000).astype(np.int32)
     sees = np.array([[0, 0], [2048, 2048], [4096, 4096]], np.int32)
-    whole, mixed = (AttentionWork(node, builds[0], Scratch(), threads) for threads in (1, 4))
+    whole, mixed = (AttentionWork(node, builds[0], Scratch(), threads) for threads in (1, 7))
     for work in (whole, mixed):
         work.assign(cells, sees, [(1, 2048), (1, 2048), (1, 100)])
     assert (len(mixed.splits), len(mixed.tasks)) == (2, 1)
     for counts in ([2048, 2047, 100], [0, 1, 0], [256, 257, 3]):
         sees[:, 1] = sees[:, 0] + counts
-        np.testing.assert_array_equal(result_bits(mixed, node, 4), result_bits(whole, node, 1))
+        np.testing.assert_array_equal(result_bits(mixed, node, 3), result_bits(whole, node, 1))
 
 
 def test_an_abandoned_pipeline_is_completed(builds):
@@ -91,6 +99,7 @@ def test_an_abandoned_pipeline_is_completed(builds):
     ("heads", "groups", "queries"),
     [
         pytest.param(HeadLayout(1, 20, 576), [(1, 500)], [10, 10], id="a short context"),
+        pytest.param(HeadLayout(1, 64, 576), [(1, 2048)], [32, 32], id="enough queries"),
         pytest.param(HeadLayout(8, 4, 128), [(1, LONG)], [4], id="enough KV heads"),
         pytest.param(HeadLayout(1, 64, 576), [(1, 2048)] * 63, [64] * 63, id="a sparse prefill"),
         pytest.param(HeadLayout(1, 4, 128), [(66, LONG)], [24] * 11, id="a dense prefill"),

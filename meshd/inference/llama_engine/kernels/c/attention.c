@@ -14,10 +14,12 @@
 
 enum {
     AHEAD_BYTES = 4096,      /* Keys are prefetched this far ahead. */
+    SPAN_AHEAD = 2 * PANEL,  /* A span's values are prefetched this many dimensions ahead. */
+    /* With this many queries, a multiplication lasts long enough to prefetch the next one's cache rows. */
+    MANY_QUERIES = 3 * QUERIES + 1,
     PADDING = 4 * PANEL,     /* These extra cells at the end allow whole panels and prefetching. */
 };
 
-#define APART static __attribute__((noinline)) /* Without inlining, a function's loops can use all registers. */
 #define EACH(i, count) UNROLL for (int i = 0; i < (count); i++)
 
 typedef int8_t lane_bytes __attribute__((vector_size(LANES)));
@@ -56,27 +58,34 @@ static void locate(const Task *task, const Tensor *cache, int64_t head, const in
 
 /* ---- Float matrix multiplication ---- */
 
-INLINE void accumulate_rows(float *c, const float *a, const floats *b, int64_t depth, int fresh, int n) {
+INLINE void prefetch_row(const char *from) { EACH(line, 2) __builtin_prefetch(from + 64 * line, 0, 2); }
+
+INLINE void accumulate_rows(float *c, const float *a, const floats *b, int64_t depth, int fresh, Prefetch *next, int n) {
     floats sums[QUERIES][VECTORS];
     EACH(r, n) EACH(v, VECTORS) sums[r][v] = (floats){0};
     if (!fresh) EACH(r, n) EACH(v, VECTORS) sums[r][v] = LOAD(floats, c + r * PANEL + v * LANES);
-    NO_UNROLL for (const float *end = a + depth; a < end; a += 4, b += 4 * VECTORS)
+    NO_UNROLL for (const float *end = a + depth; a < end; a += 4, b += 4 * VECTORS) {
+        if (next->rows < next->end) prefetch_row(*next->rows++ + next->offset);
         EACH(k, 4) EACH(r, n) EACH(v, VECTORS)
             sums[r][v] = fused_lanes(splat(a[r * PANEL + k]), b[k * VECTORS + v], sums[r][v]);
+    }
     EACH(r, n) EACH(v, VECTORS) STORE(c + r * PANEL + v * LANES, sums[r][v]);
 }
 
 /* Compute c[:rows, :STRIP] += a[:rows, :depth] @ b[:depth, :STRIP], summing in order. `depth` is a multiple of four. If
- * `fresh` is set, c starts from 0. */
-APART void accumulate(float *c, const float *a, const floats *b, int64_t depth, int fresh, int64_t rows) {
+ * `fresh` is set, c starts from 0. Each step also advances `prefetch` by one row. */
+APART void accumulate(float *c, const float *a, const floats *b, int64_t depth, int fresh, int64_t rows,
+                      Prefetch *prefetch) {
+    Prefetch next = *prefetch;
     for (int64_t n; rows > 0; rows -= n, c += n * PANEL, a += n * PANEL) {
         n = rows == QUERIES || rows > 2 * FEW_QUERIES ? QUERIES : smaller(rows, FEW_QUERIES);
-        if (n == QUERIES) accumulate_rows(c, a, b, depth, fresh, QUERIES);
-        if (n == 4) accumulate_rows(c, a, b, depth, fresh, 4);
-        if (n == 3) accumulate_rows(c, a, b, depth, fresh, 3);
-        if (n == 2) accumulate_rows(c, a, b, depth, fresh, 2);
-        if (n == 1) accumulate_rows(c, a, b, depth, fresh, 1);
+        if (n == QUERIES) accumulate_rows(c, a, b, depth, fresh, &next, QUERIES);
+        if (n == 4) accumulate_rows(c, a, b, depth, fresh, &next, 4);
+        if (n == 3) accumulate_rows(c, a, b, depth, fresh, &next, 3);
+        if (n == 2) accumulate_rows(c, a, b, depth, fresh, &next, 2);
+        if (n == 1) accumulate_rows(c, a, b, depth, fresh, &next, 1);
     }
+    prefetch->rows = next.rows;
 }
 
 /* ---- Keys ---- */
@@ -95,23 +104,35 @@ static void read_query(const Task *task, int type, int64_t i, const float *query
     }
 }
 
-/* Compute the scores of STRIP F16 keys, starting at cell `first`, and prefetch the keys `ahead` cells later. */
-APART void score_halves(const Task *task, int64_t first, int64_t width, int64_t ahead) {
-    floats *strip = task->strip; /* [dimension, position] */
-    NO_UNROLL for (int v = 0; v < VECTORS; v++) {
-        const char *rows[LANES], **later = task->rows + first + v * LANES + ahead;
-        EACH(i, LANES) rows[i] = task->rows[first + v * LANES + i];
-        for (int64_t d = 0; d < width; d += LANES) {
+/* Fill `strip` with the dimensions [begin, end) of STRIP F16 keys, as [dimension, position]. Prefetch the keys `ahead`
+ * cells later, unless that is 0. */
+INLINE void transpose_keys(const char **keys, int64_t begin, int64_t end, int64_t ahead, floats *strip) {
+    NO_UNROLL for (int v = 0; v < VECTORS; v++, keys += LANES) {
+        const char *rows[LANES];
+        EACH(i, LANES) rows[i] = keys[i];
+        for (int64_t d = begin; d < end; d += LANES) {
             floats square[LANES];
-            if (d % 32 == 0) EACH(i, LANES) __builtin_prefetch(later[i] + 2 * d);
+            if (ahead && d % 32 == 0) EACH(i, LANES) __builtin_prefetch(keys[ahead + i] + 2 * d);
             EACH(i, LANES) square[i] = from_halves(rows[i] + 2 * d);
             transpose(square);
-            EACH(i, LANES) strip[(d + i) * VECTORS + v] = square[i];
+            EACH(i, LANES) strip[(d - begin + i) * VECTORS + v] = square[i];
         }
     }
+}
+
+/* Compute the scores of STRIP F16 keys, starting at cell `first`. A few queries are limited by memory, so they read
+ * whole keys and prefetch those `ahead` cells later. Many queries take a panel at a time, which stays in L1. */
+APART void score_halves(const Task *task, int64_t first, int64_t width, int64_t ahead) {
+    const char **keys = task->rows + first;
+    int has_many = task->queries >= MANY_QUERIES;
+    floats *strip = task->strip;
+    if (!has_many) transpose_keys(keys, 0, width, ahead, strip);
     for (int64_t d = 0; d < width; d += PANEL) {
+        int64_t depth = smaller(PANEL, width - d);
+        if (has_many) transpose_keys(keys, d, d + depth, 0, strip);
+        Prefetch next = {keys + STRIP, keys + STRIP + has_many * STRIP, 2 * d};
         float *scores = at(task, task->scores, 0, first), *queries = at(task, task->vectors, 0, d);
-        accumulate(scores, queries, strip + d * VECTORS, smaller(PANEL, width - d), d == 0, task->queries);
+        accumulate(scores, queries, has_many ? strip : strip + d * VECTORS, depth, d == 0, task->queries, &next);
     }
 }
 
@@ -232,12 +253,9 @@ INLINE float factor_of(const Softmax *softmax) {
 
 /* ---- Values ---- */
 
-/* Load `count` vectors of the value in `rows[0]`, starting at dimension `d` and within one block. Prefetch one panel
- * ahead. */
+/* Load `count` vectors of the value in `rows[0]`, starting at dimension `d` and within one block. */
 INLINE void read_value(int type, const char **rows, uint64_t d, int count, floats *out) {
-    uint64_t offset = type == F16 ? 2 * d : d / Q8_VALUES * Q8_BYTES;
-    const char *block = rows[0] + offset;
-    __builtin_prefetch(rows[PANEL] + offset, 0, 2);
+    const char *block = rows[0] + head_bytes(type, d);
     floats scale = splat_half(block);
     EACH(v, count)
         if (type == F16) out[v] = from_halves(block + 2 * v * LANES);
@@ -247,27 +265,41 @@ INLINE void read_value(int type, const char **rows, uint64_t d, int count, float
         }
 }
 
-INLINE void convert_rows(int type, const char **rows, int64_t count, int64_t d, int64_t width, floats *strip) {
-    UNROLL_TWICE for (int64_t j = 0; j < count; j++)
+INLINE void convert_rows(int type, const char **rows, int64_t count, int64_t d, int64_t width, floats *strip,
+                         Prefetch now) {
+    NO_UNROLL for (int64_t j = 0; j < count; j++) {
+        if (now.rows + j < now.end) prefetch_row(now.rows[j] + now.offset);
         EACH(part, STRIP / 16) {
             floats *out = strip + j * VECTORS + part * 16 / LANES;
             read_value(type, rows + j, smaller(d + 16 * part, width - 16), 16 / LANES, out);
         }
+    }
 }
 
-/* Fill the strip with `count` values as [position, dimension], padded by repeating the last dimensions. */
-APART void convert_strip(const Task *task, int64_t first, int64_t count, int64_t d) {
+/* Fill the strip with `count` values as [position, dimension], padded by repeating the last dimensions. Prefetch those
+ * rows of `next` that the following multiplication is too short for. */
+APART void convert_strip(const Task *task, int64_t first, int64_t count, int64_t d, Prefetch *next) {
     const Tensor *v = task->node->src[2];
-    if (v->type == F16) convert_rows(F16, task->rows + first, count, d, v->ne[0], task->strip);
-    else convert_rows(Q8_0, task->rows + first, count, d, v->ne[0], task->strip);
+    int64_t steps = round_up(task->queries, QUERIES) / QUERIES * (count / 4);
+    Prefetch now = {next->rows, next->rows + larger(next->end - next->rows - steps, 0), next->offset};
+    next->rows = now.end;
+    if (v->type == F16) convert_rows(F16, task->rows + first, count, d, v->ne[0], task->strip, now);
+    else convert_rows(Q8_0, task->rows + first, count, d, v->ne[0], task->strip, now);
+}
+
+/* Return what the strip at dimension `d` prefetches of `count` values. The strips of a panel share the rows. */
+INLINE Prefetch values_to_prefetch(const Task *task, int64_t first, uint64_t count, uint64_t d) {
+    const char **rows = task->rows + first + d % PANEL * count / PANEL;
+    return (Prefetch){rows, rows + STRIP * count / PANEL, head_bytes(task->node->src[2]->type, d - d % PANEL)};
 }
 
 /* Accumulate the values for many queries, converting them to floats only once. */
 static void add_for_many(const Task *task, int64_t first, int64_t count, int64_t width) {
     const float *weights = at(task, task->scores, 0, first);
     for (int64_t d = 0; d < width; d += STRIP) {
-        convert_strip(task, first, count, d);
-        accumulate(at(task, task->vectors, 0, d), weights, task->strip, count, 0, task->queries);
+        Prefetch next = values_to_prefetch(task, first + PANEL, PANEL, d);
+        convert_strip(task, first, count, d, &next);
+        accumulate(at(task, task->vectors, 0, d), weights, task->strip, count, 0, task->queries, &next);
     }
 }
 
@@ -282,6 +314,7 @@ INLINE void add_for_few(const Task *task, int type, int64_t first, int64_t count
         floats sums[FEW_QUERIES][Q8_VALUES / LANES], value[Q8_VALUES / LANES];
         EACH(r, n) EACH(v, vectors) sums[r][v] = LOAD(floats, results + r * PANEL + v * LANES);
         UNROLL_TWICE for (int64_t j = 0; j < count; j++) {
+            __builtin_prefetch(rows[j + PANEL] + head_bytes(type, d), 0, 2);
             read_value(type, rows + j, d, vectors, value);
             EACH(r, n) EACH(v, vectors) sums[r][v] = fused_lanes(splat(weights[r * PANEL + j]), value[v], sums[r][v]);
         }
@@ -305,17 +338,27 @@ APART void add_bytes(const Task *task, int64_t first, int64_t width) { add_value
 /* ---- Spans of values ---- */
 
 void weigh_span(const Task *task, const float *scores) {
-    locate(task, task->node->src[2], task->head, task->plan->cells + task->begin);
-    for (int64_t first = 0; first < task->cells; first += PANEL) weigh(task, scores, first);
+    const Tensor *v = task->node->src[2];
+    locate(task, v, task->head, task->plan->cells + task->begin);
+    int64_t bytes = head_bytes(v->type, smaller(v->ne[0], SPAN_AHEAD));
+    for (int64_t first = 0; first < task->cells; first += PANEL) {
+        NO_UNROLL for (int64_t j = first; j < first + PANEL; j++)
+            NO_UNROLL for (int64_t offset = 0; offset < bytes; offset += 128) prefetch_row(task->rows[j] + offset);
+        weigh(task, scores, first);
+    }
 }
 
-void convert_values(const Task *task, int64_t d) { convert_strip(task, 0, round_up(task->cells, 4), d); }
+Prefetch convert_values(const Task *task, int64_t d) {
+    Prefetch next = values_to_prefetch(task, 0, d + SPAN_AHEAD < task->node->ne[0] ? task->cells : 0, d + SPAN_AHEAD);
+    convert_strip(task, 0, round_up(task->cells, 4), d, &next);
+    return next;
+}
 
-void add_converted(const Task *task, float *sums, int64_t query, int64_t count, int fresh) {
+void add_converted(const Task *task, float *sums, int64_t query, int64_t count, int fresh, Prefetch *next) {
     for (int64_t first = 0; first < larger(task->cells, 1); first += PANEL) {
         const floats *values = (const floats *)task->strip + first * VECTORS;
         int64_t depth = smaller(PANEL, round_up(task->cells - first, 4));
-        accumulate(sums, at(task, task->scores, query, first), values, depth, fresh && first == 0, count);
+        accumulate(sums, at(task, task->scores, query, first), values, depth, fresh && first == 0, count, next);
     }
 }
 

@@ -32,7 +32,7 @@ typedef struct {
 } Worker;
 
 /* Wait until `counter` reaches `target`, and return 0 if the pipeline is abandoned first. */
-static int wait_for(Worker *worker, const int64_t *counter, int64_t target) {
+APART int wait_for(Worker *worker, const int64_t *counter, int64_t target) {
     int64_t *is_abandoned = &worker->shared->is_abandoned;
     while (__atomic_load_n(counter, __ATOMIC_ACQUIRE) < target) {
         if (worker->patience <= 0) __atomic_store_n(is_abandoned, 1, __ATOMIC_RELAXED);
@@ -71,7 +71,7 @@ INLINE void raise_top(uint32_t *top, float score) {
 INLINE float decode_top(uint32_t top) { return from_bits((uint32_t)mirror_negative((int32_t)(top ^ 0x80000000u))); }
 
 /* Describe a span's split as `whole` and the span as `part`. Return 0 if the span lies beyond the split's cells. */
-static int open_span(const Worker *worker, const CellSpan *span, Task *whole, Task *part) {
+APART int open_span(const Worker *worker, const CellSpan *span, Task *whole, Task *part) {
     const Split *split = worker->shared->splits + span->split;
     *whole = task_of(worker->node, worker->plan, split->queries, split->head, split->scratch);
     if (span->first > 0 && span->first >= whole->cells) return 0;
@@ -100,12 +100,12 @@ static int add_tiles(Worker *worker, const CellSpan *span, const Task *whole, co
     Progress *progress = (Progress *)whole->strip + 1;
     int64_t height = tile_queries(part->queries);
     for (int64_t d = 0; d < worker->node->ne[0]; d += STRIP) {
-        convert_values(part, d);
+        Prefetch next = convert_values(part, d);
         for (int64_t query = 0; query < part->queries; query += height, progress++) {
             if (!wait_for(worker, &progress->cells, span->first)) return 0;
             if (includes(progress, span)) continue;
             float *sums = at(whole, whole->vectors, query, d);
-            add_converted(part, sums, query, smaller(height, part->queries - query), span->first == 0);
+            add_converted(part, sums, query, smaller(height, part->queries - query), span->first == 0, &next);
             publish(progress, span);
         }
     }
@@ -152,6 +152,16 @@ KERNEL(attend) {
     if (thread >= call->most_threads) return;
     const AttentionPlan *plan = call->operand;
     SplitPlan none = {0}, *shared = call->scratch ? call->scratch : &none;
+    int64_t running = smaller(threads, call->most_threads);
+    /* Fewer threads may run than were planned for. If the splits divide evenly among them, no sharing is needed. */
+    if (shared->equal_splits > 0 && shared->equal_splits % running == 0) {
+        for (int64_t i = thread; i < shared->equal_splits; i += running) {
+            const Split *split = shared->splits + i;
+            Task task = task_of(call->node, plan, split->queries, split->head, split->scratch);
+            attend_task(&task);
+        }
+        shared = &none;
+    }
     Worker worker = {call->node, plan, shared, plan->scratch + thread * plan->scratch_size, shared->patience};
     int64_t first_task = shared->key_span_count;
     int64_t first_values = first_task + plan->task_count * call->node->src[1]->ne[2];
@@ -169,5 +179,5 @@ KERNEL(attend) {
     }
     if (shared->key_span_count == 0) return;
     int64_t finished = __atomic_add_fetch(&shared->finished_threads, 1, __ATOMIC_ACQ_REL);
-    if (finished == smaller(threads, call->most_threads)) finish_call(&worker);
+    if (finished == running) finish_call(&worker);
 }

@@ -20,6 +20,7 @@ typedef struct {
     Split *splits;
     const CellSpan *key_spans, *value_spans; /* Each list covers every split's cells once, in ascending order. */
     int64_t key_span_count, value_span_count;
+    int64_t equal_splits; /* This is the number of splits if they all have the same size, and otherwise 0. */
     int64_t patience; /* In all, a thread waits for about the duration of this many multiply-adds. */
     int64_t scored_spans, finished_threads, is_abandoned; /* These are 0 between calls. */
 } SplitPlan;

@@ -11,6 +11,8 @@ enum {
     SPAN_CELLS = 256,        /* A span of values has at most this many cells. */
 };
 
+#define APART static __attribute__((noinline)) /* Without inlining, a function's loops can use all registers. */
+
 typedef uint64_t longs __attribute__((vector_size(4 * LANES)));
 
 /* The softmax state of one query, which attends to the task's cells [begin, end). The lanes are reduced after the last
@@ -29,6 +31,9 @@ typedef struct {
     void *strip;                  /* This holds the keys or values being processed. */
     const char **rows;            /* These point to each cell's key, and later to its value. */
 } Task;
+
+/* Cache rows to prefetch during a matrix multiplication: two cache lines at `offset` of each of [rows, end). */
+typedef struct { const char **rows, **end; int64_t offset; } Prefetch;
 
 /* &panels[query, column] */
 INLINE float *at(const Task *task, float *panels, int64_t query, uint64_t column) {
@@ -55,9 +60,9 @@ void attend_task(const Task *task);
 void score_keys(const Task *task);
 /* Compute a span's softmax weights from `scores`, and locate its values. */
 void weigh_span(const Task *task, const float *scores);
-/* Convert STRIP dimensions of a span's values to floats, starting at dimension `d`. */
-void convert_values(const Task *task, int64_t d);
+/* Convert STRIP dimensions of a span's values to floats, starting at dimension `d`. Return what to read next. */
+Prefetch convert_values(const Task *task, int64_t d);
 /* Add the converted values to the `sums` of `count` queries, starting at `query`. `fresh` sums start from 0. */
-void add_converted(const Task *task, float *sums, int64_t query, int64_t count, int fresh);
+void add_converted(const Task *task, float *sums, int64_t query, int64_t count, int fresh, Prefetch *next);
 /* Normalise the sums and store them in the node. */
 void write_results(const Task *task);

@@ -147,7 +147,9 @@ RARELY_RUN static void try_attention(Trial *trial, int type, int64_t rows, int64
     int32_t (*tasks)[2] = allocate(trial, 8 * rows * group);
     for (int32_t i = 0; i < cells; i++) list[i] = (int32_t)random_below(trial, cells);
     for (int32_t row = 0; row < rows; row++) sees[row][0] = cap != 0 ? row : 0, sees[row][1] = row + 91;
-    int64_t count = 0, queries = 3 + 2 * trial->threads, size = attention_scratch(queries, cells, width);
+    int64_t count = 0, queries = 3 + 2 * trial->threads;
+    if (rows * group > 40 && rows % 2) queries += 14; /* Large tasks take another path. */
+    int64_t size = attention_scratch(queries, cells, width);
     for (int64_t at = 0; at < rows * group; at += queries, count++)
         tasks[count][0] = (int32_t)at, tasks[count][1] = (int32_t)smaller(at + queries, rows * group);
     AttentionPlan plan = {list, (const int32_t (*)[2])sees, (const int32_t (*)[2])tasks, count,
