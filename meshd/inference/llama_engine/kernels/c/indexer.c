@@ -87,6 +87,13 @@ INLINE void prefetch_keys(Workspace *space, int count) {
     }
 }
 
+/* Stop the compiler from loading the next query early. With 16 registers, that would spill an accumulator. */
+INLINE void finish_before_next_load(UNUSED const floats sums[VECTORS]) {
+#ifdef __AVX2__
+    if (REGISTERS == 16) __asm__ volatile("" : : "v"(sums[0]), "v"(sums[1]), "v"(sums[2]) : "memory");
+#endif
+}
+
 INLINE void multiply_queries(Workspace *space, const Tensor *q, const char *first, int64_t count, int n) {
     const float *queries[QUERIES];
     floats sums[QUERIES][VECTORS];
@@ -96,7 +103,12 @@ INLINE void multiply_queries(Workspace *space, const Tensor *q, const char *firs
         prefetch_keys(space, n < QUERIES ? 3 : 1); /* Fewer queries finish a strip sooner. */
         int64_t end = space->prefetched < STRIP ? smaller(d + PREFETCH_PERIOD, width) : width;
         NO_UNROLL for (; d < end; d++) {
-            EACH(r, n) EACH(v, VECTORS) sums[r][v] = fused_lanes(splat(queries[r][d]), space->strip[d][v], sums[r][v]);
+            floats keys[VECTORS];
+            EACH(v, VECTORS) keys[v] = space->strip[d][v];
+            EACH(r, n) {
+                EACH(v, VECTORS) sums[r][v] = fused_lanes(splat(queries[r][d]), keys[v], sums[r][v]);
+                finish_before_next_load(sums[r]);
+            }
         }
     }
     EACH(r, n) EACH(v, VECTORS) space->products[r][v] = sums[r][v];
