@@ -12,11 +12,11 @@ compared programs take turns, and a ratio is the median of its rounds. Nothing u
 - ``small``: the speeds of the benchmark `server` for ``LONG_SMALL_MODELS``, against ``LONG_RELEASE``.
 - ``compile``: the CPU time that the installer needs to compile this device's kernels, against ``LONG_RELEASE``, in one round.
 
-Each round appends a turn to its chat, and the rounds are centred on the stated depth. Nodes prefill their whole context once.
+In ``deep``, each round appends a turn, and the rounds are centred on the stated depth. Nodes prefill their whole context once.
 The server would take several times as long, so it restores a KV cache of the same shape that a narrow model has computed.
 
 The other ``LONG_`` variables below set the families and sizes. Lists are separated by commas. The model files and their stores
-stay in the temporary folder, and take 13 GB.
+stay in the temporary folder, and take about 20 GB.
 """
 
 import os
@@ -28,6 +28,7 @@ import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, nullcontext
+from copy import copy
 from functools import partial
 from pathlib import Path
 
@@ -59,10 +60,12 @@ from tests.models.real_shapes import write_wide
 from tests.released.checkout import ROOT, SIXTH_RELEASE, code_from, export
 
 V4_FLASH = "deepseek-v4-flash"
-SHORT_MODELS = {"glm-4.7-flash": {"layers": 4, "experts": 64}, V4_FLASH: {"layers": 4, "experts": 32}}
+# The real model has 256 experts. With fewer, the rows of a batch share more of them, which makes batches cheaper.
+V4_EXPERTS = int(os.environ.get("LONG_V4_EXPERTS", "32"))
+SHORT_MODELS = {"glm-4.7-flash": {"layers": 4, "experts": 64}, V4_FLASH: {"layers": 4, "experts": V4_EXPERTS}}
 # V4 Flash has one layer of each kind of compressed attention. Both layers of GLM-5.2 have an indexer, which only about
 # one in four has in the whole model.
-DEEP_MODELS = {V4_FLASH: {"layers": 2, "experts": 32, "skipped_layers": 2}, "glm-5.2": {"layers": 2}}
+DEEP_MODELS = {V4_FLASH: {"layers": 2, "experts": V4_EXPERTS, "skipped_layers": 2}, "glm-5.2": {"layers": 2}}
 
 PARTS = os.environ.get("LONG_PARTS", "short,deep,rows,chats,attention,small,compile").split(",")
 FAMILIES = os.environ.get("LONG_FAMILIES", ",".join(SHORT_MODELS | DEEP_MODELS)).split(",")
@@ -247,7 +250,8 @@ def rows(family):
 
 def _decode_together(group, _number):
     with ThreadPoolExecutor(len(group)) as pool:
-        turns = pool.map(lambda chat: chat.turn(1, 2 * RESPONSE_TOKENS), group)
+        # Every round regenerates the same turn, so the depth stays constant.
+        turns = pool.map(lambda chat: copy(chat).turn(1, 2 * RESPONSE_TOKENS), group)
         return {"decode": decode_speed([response for response, _ in turns])}
 
 
@@ -325,7 +329,12 @@ def run() -> None:
     if "short" in PARTS or ("deep" in PARTS and SERVER_DEPTH):
         server_folder()  # A missing server is reported before minutes of preparation.
     recorder = Recorder("long_context")
-    settings = {"threads": THREADS, "tokens": [PROMPT_TOKENS, RESPONSE_TOKENS], "narrow": IS_NARROW}
+    settings = {
+        "threads": THREADS,
+        "tokens": [PROMPT_TOKENS, RESPONSE_TOKENS],
+        "v4_experts": V4_EXPERTS,
+        "narrow": IS_NARROW,
+    }
     for name in PARTS:
         part, subjects = parts[name]
         for subject in subjects:
