@@ -150,6 +150,6 @@ def spans(cells: Sequence[int], length: int) -> Array:
     """
     counts = np.array(cells)
     numbers, splits = np.nonzero(np.arange(0, counts.max(), length)[:, None] < counts)
-    firsts = numbers * length
+    firsts: Array = numbers * length
     table = np.stack([splits, firsts, np.minimum(firsts + length, counts[splits])], 1)
     return table[np.argsort(firsts / counts[splits], kind="stable")].astype(np.int32)

@@ -25,7 +25,7 @@ _SPLIT: Final = np.dtype([("queries", "i4", 2), ("head", "i8"), ("scratch", "u8"
 # With this many threads, each waits for a stalled one about as long as summing all values alone would take. Fewer
 # threads give up sooner, because they lose less by it.
 _PATIENT_THREADS: Final = 8
-_NO_SPANS: Final = np.zeros((0, 3), np.int32)
+_NO_SPANS: Final[Array] = np.zeros((0, 3), np.int32)
 
 
 class _Plan(ctypes.Structure):
