@@ -41,7 +41,7 @@ class _Selection(ctypes.Structure):
 class _Numbering(NamedTuple):
     """Numbers the cells of all slices (the outermost axis) of keys or values, as if they formed a single cache.
 
-    DeepSeek V4.1 has a slice for each token, and MiniMax M3 has one for each KV head.
+    In small batches, DeepSeek V4.1 gathers each token's keys into a slice of its own.
     """
 
     column_step: int

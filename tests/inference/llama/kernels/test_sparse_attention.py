@@ -193,7 +193,7 @@ def test_caches_are_copied_only_if_another_node_reads_the_copy(builds, ggml):
 @pytest.mark.parametrize(
     "mask",
     [
-        pytest.param(lambda ggml: ggml("add", ggml.selection(), ggml("fill", ggml.selection(), 0.5)), id="constant"),
+        pytest.param(lambda ggml: ggml("fill", ggml.selection(), 0.5), id="constant"),
         pytest.param(lambda ggml: ggml("cont", ggml.cache(ggml.floats(ROWS, CELLS))), id="stored bias"),
         pytest.param(lambda ggml: ggml("tanh", ggml.selection()), id="computed bias"),
         pytest.param(lambda ggml: ggml("cont", ggml.random_mask(HEADS, ROWS, CELLS)), id="per query head"),

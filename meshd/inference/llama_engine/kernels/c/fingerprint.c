@@ -172,7 +172,7 @@ RARELY_RUN static void try_selection(Trial *trial, int64_t rows) {
     sliced.src[0] = queries, sliced.src[1] = sliced.src[2] = keys, sliced.src[3] = mask;
     sliced.params[0].real = 0.03f;
     for (int64_t i = 0; i < columns * rows * slices; i++)
-        ((uint16_t *)mask->data)[i] = random_below(trial, 3) ? MASKED : 0;
+        ((uint16_t *)mask->data)[i] = random_below(trial, 3) ? MASKED_HALF : 0;
 
     int64_t count = rows * slices, size = attention_scratch(heads, columns, width);
     Selection selection = {allocate(trial, 4 * count * columns), allocate(trial, 8 * count), columns, slices, 1};

@@ -11,7 +11,7 @@ enum { WORD_BITS = 32 };
 /* Return a word with one set bit for each visible column among the first `count`. */
 INLINE uint32_t visible_bits(const uint16_t *mask, int count) {
     uint32_t bits = 0;
-    for (int i = 0; i < count; i++) bits |= (uint32_t)(mask[i] != MASKED) << i;
+    for (int i = 0; i < count; i++) bits |= (uint32_t)(mask[i] != MASKED_HALF) << i;
     return bits;
 }
 

@@ -1,9 +1,6 @@
 /* The interface of selection.c. */
 #pragma once
-#include "kernels.h"
-
-/* An attention mask hides a KV cell with this bit pattern, which is minus infinity in float16. */
-enum { MASKED = 0xfc00 };
+#include "indexer.h"
 
 /* The operand of `list_cells`, mirrored by `_Selection` in sparse_attention.py. */
 typedef struct {
