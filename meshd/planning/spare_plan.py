@@ -29,6 +29,8 @@ MAX_TOKEN_LATENCY_S: Final = 10.0
 # Layers stored for failover need this multiple of their weights' size in disk space. Files are slightly larger than
 # their weights, and layers that barely fit would soon be evicted.
 _DISK_MARGIN: Final = 1.05
+# After computing checksums, a spare reads its weights up to this many more times, for benchmarking and verification.
+_STARTUP_PASSES: Final = 7
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +93,11 @@ def lacking_a_replica(nodes: Sequence[SpareNode], num_layers: int, keeper: NodeI
 def slowest_bytes_per_s(spec: ModelSpec, layers: LayerRange) -> float:
     """Return the minimum read speed in bytes per second that a disk needs to serve ``layers`` after a failover."""
     return read_bytes(spec, layers) / MAX_TOKEN_LATENCY_S
+
+
+def startup_read_bytes(spec: ModelSpec, layers: LayerRange) -> int:
+    """Return how many bytes a spare may read while it starts. It reads a per-layer embedding table only once."""
+    return spec.stored_bytes(layers) + _STARTUP_PASSES * spec.weight_bytes(layers)
 
 
 def plan_spares(sizes: Sizes, nodes: Sequence[SpareNode], *, fill_gaps: bool = False) -> dict[NodeId, list[LayerRange]]:

@@ -140,7 +140,8 @@ def _spares_fill_gaps(room: Room, model: Footprint, plan: RoomPlan) -> bool:
         if seat.layers is not None:
             disk_mb = MAX_CAPACITY_MB if device.disk_mb is None else device.disk_mb
             free_mb = disk_mb - model.spec.stored_bytes(seat.layers) // MB
-            nodes.append(SpareNode(device.node_id, seat.layers, disk=SpareDisk(free_mb, mb_per_s=MAX_CAPACITY_MB)))
+            disk = SpareDisk(free_mb, mb_per_s=MAX_CAPACITY_MB, maps_tables=True)
+            nodes.append(SpareNode(device.node_id, seat.layers, disk=disk))
     spares = plan_spares(Sizes(model.spec, model.stride), nodes, fill_gaps=True)
     return not absent(plan.missing, [layers for ranges in spares.values() for layers in ranges])
 

@@ -8,11 +8,12 @@ from meshd.errors import DoesNotFit
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.sizes.experts import with_table
 from meshd.planning.assign import assign, fits
-from meshd.planning.footprint import Sizes, check_fit, cut_note
+from meshd.planning.footprint import Footprint, Sizes, check_fit, cut_note
 from meshd.planning.rebalance import best_move
-from meshd.planning.room import RoomDevice
+from meshd.planning.room import Room, RoomDevice
 from meshd.planning.settings import ElectionSettings
-from meshd.planning.spare_plan import SpareNode, plan_spares
+from meshd.planning.spare_plan import SpareNode, plan_spares, startup_read_bytes
+from meshd.planning.verdict import FitsFromDisk, TooLarge, judge
 from meshd.status.coverage import missing
 from meshd.vocabulary import MB, LayerRange, SpareDisk
 from tests.planning.specs import node
@@ -68,6 +69,17 @@ def test_the_other_spares_go_where_earlier_releases_expect_them():
     ours = planned(SpareDisk(9000, 500, maps_tables=True))
     del ours[FRONT]
     assert ours == planned(SpareDisk(9000, 500))
+
+
+@pytest.mark.parametrize(("disk_mb", "verdict"), [(9000, FitsFromDisk), (900, TooLarge)])
+def test_a_first_stage_that_exceeds_the_memory_is_forecast_to_run_from_disk(disk_mb, verdict):
+    settings = ElectionSettings(stride=(4, 5, 6, 7))
+    room = Room((RoomDevice(node(0), 300, 1, disk_mb=disk_mb),), settings)
+    assert type(judge(room, Footprint(MODEL, settings.stride))) is verdict
+
+
+def test_a_spare_reads_it_once_while_starting():
+    assert startup_read_bytes(MODEL, FRONT) == startup_read_bytes(MODEL, LayerRange(2, 4)) + TABLE_BYTES
 
 
 def test_layers_that_cannot_be_cut_are_named_with_the_reason():

@@ -42,6 +42,7 @@ from meshd.planning.spare_plan import (
     plan_spares,
     slowest_bytes_per_s,
     spare_nodes,
+    startup_read_bytes,
 )
 from meshd.status.coverage import absent, format_ranges, missing
 from meshd.vocabulary import FIRST_SPARE_GENERATION, MAX_SPARES, MB, LayerRange, NoSpare, SpareDisk
@@ -63,10 +64,8 @@ RETRY_S: Final = (5.0, 1800.0)  # These are the initial and maximum delays of th
 # If the disk has space, the files of fallback layers are kept for this long after they were last needed.
 FILE_RETENTION_S: Final = 600.0
 # Before reloading, a node waits this long for a temporary engine that serves its layers from disk in the meantime.
+# The time for that engine's reads (`startup_read_bytes`) is added.
 TEMPORARY_ENGINE_TIMEOUT_S: Final = 60.0
-# `TEMPORARY_ENGINE_TIMEOUT_S` is extended by the time to read the layers this many times, for checksums, benchmarking
-# and verification.
-_COVER_READS: Final = 8
 
 
 class _Spare:
@@ -410,9 +409,7 @@ class SpareService:
             bytes_per_s = await disk_bytes_per_s(self._local)
         least_bytes_per_s = slowest_bytes_per_s(self._local.spec, spare.layers)
         if bytes_per_s >= least_bytes_per_s:
-            limit_s = (
-                TEMPORARY_ENGINE_TIMEOUT_S + _COVER_READS * self._local.spec.weight_bytes(spare.layers) / bytes_per_s
-            )
+            limit_s = TEMPORARY_ENGINE_TIMEOUT_S + startup_read_bytes(self._local.spec, spare.layers) / bytes_per_s
             with trio.move_on_after(limit_s) as waiting:
                 await self._start(spare)
             if waiting.cancelled_caught:
