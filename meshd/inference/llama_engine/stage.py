@@ -337,6 +337,8 @@ class LlamaStage:
         self.memory.logs.trim()
         if self.plan.skips_layers:
             return False
+        for segment in self._segments:
+            segment.kv.pool.rest()
         if self.gpus:
             self.memory.sequences.tidy()
             self._segments.regain_gpus()

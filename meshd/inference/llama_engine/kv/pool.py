@@ -208,6 +208,9 @@ class Pool:
         """Move the KV cache into a new context that is sized for its current tokens (`fitted_cells`). Raises Busy."""
         self._resize(self.fitted_cells)
 
+    def rest(self) -> None:
+        """Free the memory that only running sessions need. This pool has none."""
+
     def shrink(self) -> None:
         """Shrink the pool if it takes more than half of the budget and its sessions need much less. Raises Busy."""
         most = self.most_cells

@@ -158,6 +158,12 @@ class SwappingPool(Pool):
         self._tokens[sequence] = tokens
         self.used += more
 
+    def rest(self) -> None:
+        """Swap the cached sessions out of their decode contexts, whose graphs and buffers are outside the KV budget."""
+        for sequence in list(self._decoding):
+            self._swap_out(sequence)
+        self._swaps.clear()
+
     def close_decode_contexts(self) -> None:
         """Free the decode contexts, and discard their sessions."""
         for sequence in list(self._decoding):

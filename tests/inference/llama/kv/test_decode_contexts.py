@@ -13,6 +13,7 @@ from meshd.inference.llama_engine.graph import lockstep
 from meshd.inference.llama_engine.kernels.choice import choose_kernels
 from meshd.inference.llama_engine.kv.session_context import SessionContext
 from meshd.inference.llama_engine.kv.swapped import SwappedKv
+from meshd.inference.llama_engine.library import Context
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.vocabulary import MB
 from tests.inference.llama.exactness import ANSWER, assert_stages_give, texts_of
@@ -107,6 +108,16 @@ def test_a_decoding_chat_is_forked_replicated_and_rolled_back(stage, truth, chat
     chat.state.truncate(192)
     for each in (fork, replica, chat):
         check(truth, each, 1, *others)
+
+
+def test_an_idle_stage_frees_the_decode_contexts_and_keeps_their_chats(stage, truth, chats):
+    chat, *others = chats
+    check(truth, chat, 1, *others)
+    with spy(Context, "close") as close:
+        stage.rest()
+    assert close.call_count >= len(chats)
+    check(truth, chat, 1)
+    check(truth, chat, 1, *others)
 
 
 def test_without_memory_for_more_contexts_the_chats_take_turns(stage, truth, chats, caplog):
