@@ -25,8 +25,10 @@ MAX_DECODE_QUERIES: Final = 128
 _MAX_PREFILL_QUERIES: Final = 96
 # A prefill task with fewer queries would spend more time reading the KV cache than computing.
 _MIN_PREFILL_QUERIES: Final = 24
-# Wider heads get one query for this many dimensions. The scores then take a quarter of the memory of the F16 keys.
+# Wider heads get one query for this many dimensions. Each thread's scores are then a quarter the size of the F16 keys.
 _DIMENSIONS_PER_QUERY: Final = 8
+# They get fewer if all threads together would hold more scores than this (1 GiB), which no memory budget includes.
+_MAX_WIDE_HEAD_SCORES: Final = 1 << 28
 # This limits the attention scores of a prefill task, unless it is already down to its minimum of queries.
 _MAX_PREFILL_SCORES: Final = 1 << 19
 # Reading a cell takes about as long as computing this many queries on it.
@@ -98,7 +100,7 @@ def divide(heads: HeadLayout, groups: Sequence[tuple[int, int]], threads: int) -
     for group in undivided:
         own_threads = -(-threads * group.cost // total)
         is_decode = _is_decode(group, heads, threads)
-        most = MAX_DECODE_QUERIES if is_decode else _prefill_queries(group.cells, heads.width)
+        most = MAX_DECODE_QUERIES if is_decode else _prefill_queries(group.cells, heads.width, threads)
         parts = -(-group.queries // most)
         if is_decode and _may_split(group, heads, own_threads):
             long += group.divided(parts)
@@ -124,9 +126,12 @@ def _may_split(group: AttentionTask, heads: HeadLayout, threads: int) -> bool:
     return lacks_queries and has_enough_spans and group.cells * heads.width >= _MIN_SPLIT_ELEMENTS
 
 
-def _prefill_queries(cells: int, width: int) -> int:
-    least = max(_MIN_PREFILL_QUERIES, width // _DIMENSIONS_PER_QUERY)
-    return min(max(_MAX_PREFILL_SCORES // max(cells, 1), least), _MAX_PREFILL_QUERIES)
+def _prefill_queries(cells: int, width: int, threads: int) -> int:
+    """Return the number of queries for each task of a prefill."""
+    cells = max(cells, 1)
+    affordable = _MAX_WIDE_HEAD_SCORES // (cells * threads)
+    for_width = min(width // _DIMENSIONS_PER_QUERY, affordable - affordable % _QUERIES_AT_ONCE)
+    return min(max(_MAX_PREFILL_SCORES // cells, for_width, _MIN_PREFILL_QUERIES), _MAX_PREFILL_QUERIES)
 
 
 def imbalance(costs: Sequence[int], threads: int) -> float:

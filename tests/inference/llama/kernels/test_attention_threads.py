@@ -109,3 +109,12 @@ def test_two_threads_split_nothing_without_need(heads, groups, queries):
     division = divide(heads, groups, 2)
     assert [task.queries for task in division.whole] == queries
     assert not division.split
+
+
+@pytest.mark.parametrize(
+    ("cells", "threads", "queries"), [(LONG, 16, 72), (8 * LONG, 2, 72), (8 * LONG, 8, 30), (8 * LONG, 32, 24)]
+)
+def test_a_deep_prefill_of_wide_heads_limits_the_memory_for_its_scores(cells, threads, queries):
+    """With 72 queries each, 32 threads would hold 9 GiB of scores for a million cells."""
+    division = divide(HeadLayout(1, 64, 576), [(256, cells)], threads)
+    assert max(task.queries for task in division.whole) == queries
