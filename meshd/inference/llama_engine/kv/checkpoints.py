@@ -330,13 +330,20 @@ class Sequences:
         tried in order, starting with those that have several checkpoints. A session's only checkpoint is evicted late
         because, when conversations alternate, the oldest is resumed next.
 
+        A shared checkpoint is expendable only if it is so for the newest session that has it. Otherwise a chat's cached
+        previous turn could evict the checkpoint at the end of its running turn's prompt.
+
         If cache breakpoints exist, or there are too many sessions for each to have a checkpoint, the last session in
         ``givers`` is always tried last. A breakpoint that several sessions share counts as belonging to the last of
         them.
         """
         sessions = list(self._sessions.values())
         kept = {one for each in sessions for one in _for_rollback(each.checkpoints, each.first_draft_position)}
-        surplus = ([one for one in expendable(each.checkpoints) if one not in kept] for each in sessions)
+        newest_holder = {one: each for each in sessions for one in each.checkpoints}
+        surplus = (
+            [one for one in expendable(each.checkpoints) if one not in kept and newest_holder[one] is each]
+            for each in sessions
+        )
         holders = (*givers, *(each for each in sessions if each not in givers))
         last_holder = {one: each for each in holders for one in each.checkpoints if one.marked}
         ranked = len(givers) if self._can_checkpoint_every_session and not last_holder else len(givers) - 1

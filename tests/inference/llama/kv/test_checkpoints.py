@@ -228,6 +228,34 @@ def test_four_chats_that_take_turns_keep_a_checkpoint_each(stage, keeps_answer):
             assert not turn or have == (prompt_len - 14 if keeps_answer else (prompt_len - 32) // 64 * 64)
 
 
+def concurrent_turns(stage, sessions, chats, prompt_len):
+    """Run one turn of each chat at the same time, and cache the prompts. Return the tokens that each reused."""
+    reused = []
+    for number in range(chats):
+        prompt = Prefix((), IDS[number : number + prompt_len].astype("<i4").tobytes(), Schedule(prompt_len), 64)
+        have, _ = sessions.begin(str(number), stage.layers, prompt, most=prompt_len - 1, tokens=prompt_len + 1, now=0.0)
+        reused.append(have)
+    for number, have in enumerate(reused):
+        ids = IDS[number + have : number + prompt_len + 1]
+        state = sessions.open(str(number), stage.layers, start=have, n=len(ids), reserve_tokens=0, now=0.0).state
+        stage.step(stage.layers, [Item(state, have, len(ids), 1, prompt_len, ids, prompt_len)], logits=True)
+    for number in range(chats):
+        sessions.drop(str(number))
+    return reused
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["qwen35", "qwen3next", "deepseek-v4-flash"])
+def test_concurrent_turns_keep_the_checkpoints_that_they_share_with_their_previous_turns(tmp_path, family):
+    """All prompts end in the same block, so every turn resumes from the checkpoint at its start."""
+    path = tmp_path / "model.gguf"
+    file = write_narrow(family, path, 6) if family == "deepseek-v4-flash" else tiny_gguf(path, family)
+    with closing(LlamaStage(stored(file, tmp_path / "m"), ALL, threads=1, kv_bytes=512 * MB)) as stage:
+        sessions = Sessions(KvLedger(512 * MB), new=stage.state)
+        reused = [concurrent_turns(stage, sessions, 4, prompt_len) for prompt_len in (66, 69, 72, 75)]
+    assert reused[1:] == [[64] * 4] * 3
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("accepted", [1, 28])
 def test_more_draft_tokens_than_sequences_leave_a_checkpoint_for_the_next_turn(tmp_path, accepted):
