@@ -28,7 +28,6 @@ import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, nullcontext
-from copy import copy
 from functools import partial
 from pathlib import Path
 
@@ -250,8 +249,7 @@ def rows(family):
 
 def _decode_together(group, _number):
     with ThreadPoolExecutor(len(group)) as pool:
-        # Every round regenerates the same turn, so the depth stays constant.
-        turns = pool.map(lambda chat: copy(chat).turn(1, 2 * RESPONSE_TOKENS), group)
+        turns = pool.map(lambda chat: chat.turn(1, 2 * RESPONSE_TOKENS), group)
         return {"decode": decode_speed([response for response, _ in turns])}
 
 
