@@ -16,6 +16,7 @@ from meshd.inference.llama_engine.library import Context, Model
 from meshd.inference.llama_engine.weights.from_disk.products import is_piecewise_matmul, is_unused_lookup, weights_in
 from meshd.inference.llama_engine.weights.slices import GgufSlice
 from meshd.models.gguf.division import TABLE
+from meshd.models.gguf.tensor_types import BLOCKS
 from meshd.models.gguf.writer import Part
 
 
@@ -46,12 +47,22 @@ def streamable(piece: GgufSlice, backend: CpuBackend, *, own_kernels: bool, read
                 if reads_tokens or not is_unused_lookup(node):
                     for name, use in _uses(node, stored, own_kernels=own_kernels):
                         uses.setdefault(name, set()).add(use)
+    # Matrices that text never uses, such as CogVLM's vision experts, stay on disk too. A resident stage does not pack
+    # them either.
+    for part in filter(_is_quantised_layer_matrix, stored.values()):
+        uses.setdefault(part.name, {MatmulUse(packed=False, experts=1)})
     return {name: use for name, (use, *others) in uses.items() if use is not None and not others}
 
 
 def must_be_resident(part: Part, streamed: Mapping[str, MatmulUse]) -> bool:
     """Whether a tensor must be read from the store into memory. The per-layer embedding table is memory-mapped instead."""
     return part.place is not None and part.name not in streamed and part.name != f"{TABLE}.weight"
+
+
+def _is_quantised_layer_matrix(part: Part) -> bool:
+    block_values, _ = BLOCKS[part.kind]
+    is_matrix = len(part.shape[:-1]) == 1
+    return part.name.startswith("blk.") and is_matrix and block_values > 1
 
 
 def _uses(node: GgmlTensor, stored: Mapping[str, Part], *, own_kernels: bool) -> Iterator[tuple[str, MatmulUse | None]]:
