@@ -186,3 +186,13 @@ def test_what_must_be_in_memory_is_limited(tmp_path, kernels):
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf"), tmp_path / "m")
     with pytest.raises(DoesNotFit, match=r"such as blk\.\d\.\w+_norm\.weight, must be in memory"):
         from_disk(folder, FRONT, kernels, most_held_bytes=100)
+
+
+def test_verification_reports_progress_within_a_large_tensor(tmp_path):
+    folder = stored(tiny_gguf(tmp_path / "tiny.gguf", "llama"), tmp_path / "m")
+    largest = max(open_folder(folder).tensors_of(FRONT), key=lambda tensor: tensor.size_bytes)
+    reports = []
+    tensors.CheckedTensors(folder, [largest], {}).prove({largest: 1}, reports.append)
+    assert len(reports) > 1
+    assert reports == sorted(reports)
+    assert reports[-1] == 1

@@ -102,15 +102,24 @@ class CheckedTensors:
         """Split tensors into chunks, and verify those that have no checksums yet. This must precede any read.
 
         ``matrices`` maps each tensor to its number of experts, or to 1. ``progress`` is called with the verified
-        fraction of all tensors, from 0 to 1.
+        fraction of all tensors, from 0 to 1. The reader threads call it after every chunk, one at a time, because a
+        single embedding table may have 100 GB.
         """
         self.stripes |= {each: stripes_of(each, count) for each, count in matrices.items() if each not in self.stripes}
         unproven = [tensor for tensor in matrices if tensor.name not in self._checksums]
         if not unproven:
             return
-        checksums_of = partial(self._checksums_of, TensorChecks(self._folder))
         total_bytes = sum(self._sizes.values())
         done_bytes = sum(self._sizes[name] for name in self._checksums)
+        reporting = threading.Lock()
+
+        def advance(size_bytes: int) -> None:
+            nonlocal done_bytes
+            with reporting:
+                done_bytes += size_bytes
+                progress(done_bytes / total_bytes)
+
+        checksums_of = partial(self._checksums_of, TensorChecks(self._folder), advance)
         damaged = []
         with ThreadPoolExecutor(READERS) as pool:
             for tensor, checksums in zip(unproven, pool.map(checksums_of, unproven), strict=True):
@@ -118,8 +127,6 @@ class CheckedTensors:
                     self._checksums[tensor.name] = checksums
                 else:
                     damaged.append(tensor.name)
-                done_bytes += tensor.size_bytes
-                progress(done_bytes / total_bytes)
         if damaged:
             raise self._damage(damaged)
 
@@ -154,14 +161,18 @@ class CheckedTensors:
         matrices = stripes[0].matrices if stripes else 0
         return ((stripe, matrix) for matrix in range(matrices) for stripe in stripes)
 
-    def _checksums_of(self, checks: TensorChecks, tensor: TensorInfo) -> bytes | None:
+    def _checksums_of(self, checks: TensorChecks, advance: Callable[[int], None], tensor: TensorInfo) -> bytes | None:
         """Return the checksums of a tensor's chunks, or None if the tensor is corrupt."""
         pieces = checks.passing(tensor, (self._read(stripe, matrix) for stripe, matrix in self._pieces(tensor)))
+        checksums = bytearray()
         try:
             with disk_errors(self._folder):
-                return b"".join(_CHECKSUM.pack(xxhash.xxh3_64_intdigest(piece)) for piece in pieces)
+                for piece in pieces:
+                    checksums += _CHECKSUM.pack(xxhash.xxh3_64_intdigest(piece))
+                    advance(len(piece))
         except WeightsDamaged:
             return None
+        return bytes(checksums)
 
     def _read(self, stripe: Stripe, matrix: int) -> memoryview:
         """Read one chunk without verifying it. The result is empty if that part of the disk is unreadable."""
