@@ -8,7 +8,7 @@ matmul kernels must be batch-invariant.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 import numpy as np
@@ -85,7 +85,7 @@ class Lockstep(NodeRule):
         ``rules`` creates the rules that compute a batched matmul.
         """
         ready = [program.begin(rows) for program, rows in zip(programs, inputs, strict=True)]
-        paused = {}
+        paused: dict[Iterator[Callable[[], None]], _Operands] = {}
         while ready:
             for steps in ready:
                 for step in steps:
