@@ -20,8 +20,6 @@ enum {
     PADDING = 4 * PANEL,     /* These extra cells at the end allow whole panels and prefetching. */
 };
 
-#define EACH(i, count) UNROLL for (int i = 0; i < (count); i++)
-
 typedef int8_t lane_bytes __attribute__((vector_size(LANES)));
 
 /* One block of a query, quantised to 8 bits. `start` cancels the offset that BYTE_BIAS adds to its dot product. */
@@ -74,7 +72,7 @@ INLINE void accumulate_rows(float *c, const float *a, const floats *b, int64_t d
 
 /* Compute c[:rows, :STRIP] += a[:rows, :depth] @ b[:depth, :STRIP], summing in order. `depth` is a multiple of four. If
  * `fresh` is set, c starts from 0. Each step also advances `prefetch` by one row. */
-APART void accumulate(float *c, const float *a, const floats *b, int64_t depth, int fresh, int64_t rows,
+NO_INLINE void accumulate(float *c, const float *a, const floats *b, int64_t depth, int fresh, int64_t rows,
                       Prefetch *prefetch) {
     Prefetch next = *prefetch;
     for (int64_t n; rows > 0; rows -= n, c += n * PANEL, a += n * PANEL) {
@@ -122,7 +120,7 @@ INLINE void transpose_keys(const char **keys, int64_t begin, int64_t end, int64_
 
 /* Compute the scores of STRIP F16 keys, starting at cell `first`. A few queries are limited by memory, so they read
  * whole keys and prefetch those `ahead` cells later. Many queries take a panel at a time, which stays in L1. */
-APART void score_halves(const Task *task, int64_t first, int64_t width, int64_t ahead) {
+NO_INLINE void score_halves(const Task *task, int64_t first, int64_t width, int64_t ahead) {
     const char **keys = task->rows + first;
     int has_many = task->queries >= MANY_QUERIES;
     floats *strip = task->strip;
@@ -173,7 +171,7 @@ INLINE void score_block(float *scores, const QueryBlock *queries, const KeyBlock
 }
 
 /* Compute scores like `score_halves`, but for Q8_0 keys. */
-APART void score_bytes(const Task *task, int64_t first, int64_t width, int64_t ahead) {
+NO_INLINE void score_bytes(const Task *task, int64_t first, int64_t width, int64_t ahead) {
     const QueryBlock *queries = (const QueryBlock *)task->vectors;
     KeyBlock *keys = task->strip;
     for (int64_t block = 0; block < width / Q8_VALUES; block++) {
@@ -191,7 +189,7 @@ APART void score_bytes(const Task *task, int64_t first, int64_t width, int64_t a
 /* ---- Softmax: `softmax_weights`, a panel at a time ---- */
 
 /* Apply soft-capping and the attention mask to the scores of the panel at `first`, and track their maximum. */
-APART void finish_scores(const Task *task, int64_t first, float cap) {
+NO_INLINE void finish_scores(const Task *task, int64_t first, float cap) {
     float *own = at(task, task->scores, 0, first);
     for (Softmax *softmax = task->softmax, *end = softmax + task->queries; softmax < end; softmax++, own += PANEL) {
         if (cap != 0) ELEMENTWISE for (int j = 0; j < PANEL; j++) own[j] = cap * hyperbolic_tangent(own[j] / cap);
@@ -223,7 +221,7 @@ INLINE void exponentials(floats x[4]) {
 
 /* Store the unnormalised softmax weights of the panel at `first` of `scores` in the task's own scores, which may be the
  * same memory, and accumulate their sum. */
-APART void weigh(const Task *task, const float *scores, int64_t first) {
+NO_INLINE void weigh(const Task *task, const float *scores, int64_t first) {
     const float *given = scores + first * task->queries;
     float *own = at(task, task->scores, 0, first);
     int64_t queries = task->queries;
@@ -278,7 +276,7 @@ INLINE void convert_rows(int type, const char **rows, int64_t count, int64_t d, 
 
 /* Fill the strip with `count` values as [position, dimension], padded by repeating the last dimensions. Prefetch those
  * rows of `next` that the following multiplication is too short for. */
-APART void convert_strip(const Task *task, int64_t first, int64_t count, int64_t d, Prefetch *next) {
+NO_INLINE void convert_strip(const Task *task, int64_t first, int64_t count, int64_t d, Prefetch *next) {
     const Tensor *v = task->node->src[2];
     int64_t steps = round_up(task->queries, QUERIES) / QUERIES * (count / 4);
     Prefetch now = {next->rows, next->rows + larger(next->end - next->rows - steps, 0), next->offset};
@@ -332,8 +330,8 @@ INLINE void add_values(const Task *task, int type, int64_t first, int64_t width)
     else add_for_few(task, type, first, count, width, 1);
 }
 
-APART void add_halves(const Task *task, int64_t first, int64_t width) { add_values(task, F16, first, width); }
-APART void add_bytes(const Task *task, int64_t first, int64_t width) { add_values(task, Q8_0, first, width); }
+NO_INLINE void add_halves(const Task *task, int64_t first, int64_t width) { add_values(task, F16, first, width); }
+NO_INLINE void add_bytes(const Task *task, int64_t first, int64_t width) { add_values(task, Q8_0, first, width); }
 
 /* ---- Spans of values ---- */
 

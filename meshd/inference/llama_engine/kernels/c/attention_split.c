@@ -32,7 +32,7 @@ typedef struct {
 } Worker;
 
 /* Wait until `counter` reaches `target`, and return 0 if the pipeline is abandoned first. */
-APART int wait_for(Worker *worker, const int64_t *counter, int64_t target) {
+NO_INLINE int wait_for(Worker *worker, const int64_t *counter, int64_t target) {
     int64_t *is_abandoned = &worker->shared->is_abandoned;
     while (__atomic_load_n(counter, __ATOMIC_ACQUIRE) < target) {
         if (worker->patience <= 0) __atomic_store_n(is_abandoned, 1, __ATOMIC_RELAXED);
@@ -71,7 +71,7 @@ INLINE void raise_top(uint32_t *top, float score) {
 INLINE float decode_top(uint32_t top) { return from_bits((uint32_t)mirror_negative((int32_t)(top ^ 0x80000000u))); }
 
 /* Describe a span's split as `whole` and the span as `part`. Return 0 if the span lies beyond the split's cells. */
-APART int open_span(const Worker *worker, const CellSpan *span, Task *whole, Task *part) {
+NO_INLINE int open_span(const Worker *worker, const CellSpan *span, Task *whole, Task *part) {
     const Split *split = worker->shared->splits + span->split;
     *whole = task_of(worker->node, worker->plan, split->queries, split->head, split->scratch);
     if (span->first > 0 && span->first >= whole->cells) return 0;

@@ -11,8 +11,6 @@ enum {
     SPAN_CELLS = 256,        /* A span of values has at most this many cells. */
 };
 
-#define APART static __attribute__((noinline)) /* Without inlining, a function's loops can use all registers. */
-
 typedef uint64_t longs __attribute__((vector_size(4 * LANES)));
 
 /* The softmax state of one query, which attends to the task's cells [begin, end). The lanes are reduced after the last

@@ -20,9 +20,6 @@ enum {
     CACHE_LINE = 64,
 };
 
-#define APART static __attribute__((noinline)) /* Without inlining, a function's loops can use all registers. */
-#define EACH(i, count) UNROLL for (int i = 0; i < (count); i++)
-
 /* The scratch memory of one thread. */
 typedef struct {
     uint32_t viewers[TASK_CELLS];             /* Bit t is set if the task's token t may attend to the cell. */
@@ -52,7 +49,7 @@ INLINE void pad_keys(const char **keys, int64_t count) {
 }
 
 /* Fill the strip with the workspace's keys, starting at `first`. They have the type and width of `k`. */
-APART void read_strip(Workspace *space, const Tensor *k, int64_t first) {
+NO_INLINE void read_strip(Workspace *space, const Tensor *k, int64_t first) {
     int type = k->type;
     int64_t width = k->ne[0];
     space->next_keys = space->keys + first + STRIP;
@@ -115,7 +112,7 @@ INLINE void multiply_queries(Workspace *space, const Tensor *q, const char *firs
 }
 
 /* Set `products` to the dot products of the strip's keys with `count` rows of `q`, which start at `first`. */
-APART void multiply_strip(Workspace *space, const Tensor *q, const char *first, int64_t count) {
+NO_INLINE void multiply_strip(Workspace *space, const Tensor *q, const char *first, int64_t count) {
     if (QUERIES > FEW_QUERIES && count > FEW_QUERIES) multiply_queries(space, q, first, count, QUERIES);
     else multiply_queries(space, q, first, count, FEW_QUERIES);
 }
@@ -130,7 +127,7 @@ typedef struct {
 } Task;
 
 /* Write the scores of the task's token `t` for the strip's `cells`. */
-APART void score_strip(Workspace *space, const Tensor *node, const Task *task, int t, const int32_t *cells, int count) {
+NO_INLINE void score_strip(Workspace *space, const Tensor *node, const Task *task, int t, const int32_t *cells, int count) {
     const Tensor *q = node->src[0];
     const float *weights = row_at(node->src[2], task->first_token + t, 0, task->stream);
     floats sums[VECTORS] = {{0}};
@@ -159,7 +156,7 @@ APART void score_strip(Workspace *space, const Tensor *node, const Task *task, i
 }
 
 /* Fill `viewers` from the task's masks, and set all its scores to -INFINITY. */
-APART void read_masks(Workspace *space, const Tensor *node, const Task *task) {
+NO_INLINE void read_masks(Workspace *space, const Tensor *node, const Task *task) {
     int64_t cells = task->cells;
     for (int t = 0; t < task->tokens; t++) {
         const uint16_t *mask = (const uint16_t *)(task->masks + t * node->src[3]->nb[1]);
@@ -174,7 +171,7 @@ APART void read_masks(Workspace *space, const Tensor *node, const Task *task) {
 
 /* Score the cells that the task's token `last` may attend to, but none of its later tokens. Under a causal mask these
  * are the cells of one session, so no token is multiplied by another session's keys, however the cells interleave. */
-APART void score_session(Workspace *space, const Tensor *node, const Task *task, int last) {
+NO_INLINE void score_session(Workspace *space, const Tensor *node, const Task *task, int last) {
     const Tensor *k = node->src[1], *rows = node->src[4];
     int64_t first = task->first_cell, cells = task->cells, count = 0;
     uint32_t viewers = 0;

@@ -23,9 +23,12 @@
 #else /* GCC, which only the tests use, cannot force inlining of a call through a pointer. */
 #define INLINE static inline
 #endif
+/* A function that is not inlined is compiled only once, and its loops can use all registers. */
+#define NO_INLINE static __attribute__((noinline))
 #define UNUSED __attribute__((unused))
 /* UNROLL unrolls the next loop, so that the arrays it indexes can live in registers. */
 #define UNROLL _Pragma("GCC unroll 16")
+#define EACH(i, count) UNROLL for (int i = 0; i < (count); i++)
 #define UNROLL_TWICE _Pragma("GCC unroll 2")
 #define NO_UNROLL _Pragma("GCC unroll 1")
 /* ELEMENTWISE vectorises the next loop. Its iterations must be independent, even if it operates in place. */
@@ -131,7 +134,7 @@ INLINE int expert_of(const Tensor *node, int64_t row) {
 
 /* ---- Attention: attention.c, or scalar_attention.c ---- */
 
-/* The operand of `attend`, mirrored by `AttentionPlan` in attention.py. A *query* is one attention head of one row. The
+/* The operand of `attend`, which attention_work.py fills in. A *query* is one attention head of one row. The
  * queries that share a KV head are numbered row by row. */
 typedef struct {
     const int32_t *cells;       /* The KV cache cells are listed in position order. */
@@ -158,7 +161,7 @@ INLINE int64_t head_bytes(int type, int64_t width) { return type == F16 ? 2 * wi
 KERNEL(hadamard);
 KERNEL(store_rows);
 
-/* ---- The small operators: operators.c ---- */
+/* ---- The small operators: operators.c and ranking.c ---- */
 
 /* The RoPE frequency of one pair of dimensions; `rope_angles` takes an array of these as its operand. `axis` selects
  * which of a token's position coordinates rotates the pair. */

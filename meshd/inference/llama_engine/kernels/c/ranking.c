@@ -11,8 +11,6 @@ enum {
     BLOCK = 32,      /* This many values are compared with the bound at once. */
 };
 
-#define APART static __attribute__((noinline)) /* Separate functions compile faster. */
-
 typedef struct { const float *values; int32_t length, flip; } Row;
 
 /* Return the sort key of a value. Higher keys come first, so `flip` has all bits set for ascending order. */
@@ -21,7 +19,7 @@ INLINE int32_t key_at(Row row, int64_t i) { return ordered(row.values[i]) ^ row.
 EXPORT int64_t ranking_scratch(int64_t length) { return length > SHORT_ROW ? round_up(8 * length, 64) : 0; }
 
 /* Rank each value by counting those that sort before it. */
-APART void rank_by_counting(Row row, int32_t *indices, int32_t wanted) {
+NO_INLINE void rank_by_counting(Row row, int32_t *indices, int32_t wanted) {
     for (int32_t i = 0; i < row.length; i++) {
         int32_t own = key_at(row, i), place = 0;
         for (int32_t j = 0; j < row.length; j++) place += j < i ? key_at(row, j) >= own : key_at(row, j) > own;
@@ -33,7 +31,7 @@ APART void rank_by_counting(Row row, int32_t *indices, int32_t wanted) {
  *
  * The row is folded into about 2 * wanted columns, and bisection finds the highest key that `wanted` of the columns'
  * maxima reach. The number of columns is odd, so that the cells of sessions that take turns spread over them. */
-APART int32_t lower_bound(Row row, int32_t wanted, int32_t *maxima) {
+NO_INLINE int32_t lower_bound(Row row, int32_t wanted, int32_t *maxima) {
     int64_t columns = smaller(2 * (int64_t)wanted + 129, row.length);
     for (int64_t at = 0; at < row.length; at += columns) {
         int64_t count = smaller(columns, row.length - at);
@@ -54,7 +52,7 @@ APART int32_t lower_bound(Row row, int32_t wanted, int32_t *maxima) {
 
 /* List in order the indices whose keys reach `bound`, and return their number. Once `wanted` are listed, a key that
  * only equals the bound cannot win and is skipped. */
-APART int32_t list_candidates(Row row, int32_t wanted, int32_t bound, int32_t *indices) {
+NO_INLINE int32_t list_candidates(Row row, int32_t wanted, int32_t bound, int32_t *indices) {
     int32_t count = 0, at = 0;
     for (; at <= row.length - BLOCK; at += BLOCK) {
         int32_t least = bound + (count >= wanted && bound < INT32_MAX);
@@ -70,7 +68,7 @@ APART int32_t list_candidates(Row row, int32_t wanted, int32_t bound, int32_t *i
 INLINE uint8_t bucket_of(Row row, int32_t i, int shift) { return (uint8_t)((key_at(row, i) ^ INT32_MAX) >> shift); }
 
 /* Sort indices stably by one byte of their keys, and write the first `wanted` of them to `sorted`. */
-APART void sort_by_byte(Row row, int shift, const int32_t *indices, int32_t count, int32_t *sorted, int32_t wanted) {
+NO_INLINE void sort_by_byte(Row row, int shift, const int32_t *indices, int32_t count, int32_t *sorted, int32_t wanted) {
     int32_t places[BUCKETS];
     ELEMENTWISE for (int bucket = 0; bucket < BUCKETS; bucket++) places[bucket] = 0;
     NO_UNROLL for (int32_t i = 0; i < count; i++) places[bucket_of(row, indices[i], shift)]++;
@@ -95,7 +93,7 @@ static void rank_by_sorting(Row row, int32_t *indices, int32_t wanted, int32_t *
     sort_by_byte(row, 24, other, count, indices, wanted);
 }
 
-APART void rank_rows(const Call *call, int thread, int threads, int descending) {
+NO_INLINE void rank_rows(const Call *call, int thread, int threads, int descending) {
     const Tensor *node = call->node, *values = node->src[0];
     int32_t length = (int32_t)values->ne[0], wanted = (int32_t)node->ne[0];
     threads = (int)smaller(smaller(threads, call->most_threads), rows_of(node));

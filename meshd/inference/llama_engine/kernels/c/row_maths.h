@@ -2,9 +2,6 @@
 #pragma once
 #include "kernels.h"
 
-/* NO_INLINE keeps a single copy of a function, which saves compile time. */
-#define NO_INLINE __attribute__((noinline)) static
-
 /* A long sum uses 16 interleaved accumulators, which are then added pairwise. */
 typedef float Sums __attribute__((vector_size(64), aligned(4), may_alias));
 
