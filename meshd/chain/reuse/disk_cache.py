@@ -416,9 +416,11 @@ class DiskCache:
             positions.add(before)
         if last - saved >= thresholds.APPEND_TOKENS:
             positions.add(last)
-            # The next turn may diverge within the prompt's last few tokens.
+            # A chat's next turn may diverge within the prompt's last few tokens. Other requests never reuse a response,
+            # which a state includes if it was replicated to this node.
+            may_diverge_earlier = unsaved.transcript.chat or last >= unsaved.transcript.prompt_len
             turn = await latest(min(last, turn_breakpoint(unsaved.transcript.prompt_len)))
-            if unsaved.transcript.chat and turn > saved and not self._only_system_prompts:
+            if may_diverge_earlier and turn > saved and not self._only_system_prompts:
                 positions.add(turn)
         held = disk.snapshots_for(self._files_of(engine, unsaved.layers), unsaved.transcript)
         return sorted(positions - held.keys(), reverse=True)

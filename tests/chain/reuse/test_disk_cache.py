@@ -20,6 +20,7 @@ from meshd.chain.steps import pack_ids
 from meshd.chain.transcript import Transcript
 from meshd.errors import BadFrame
 from meshd.inference.hash_engine import reference
+from meshd.inference.marks import TURN_BREAKPOINT_TOLERANCE
 from meshd.vocabulary import MB, LayerRange
 from tests.chain.copies.agents import LENGTHS, REUSED, session
 from tests.chain.copies.rooms import BACK, ENTRY, FRONT, WHOLE, virtual
@@ -420,3 +421,13 @@ async def test_a_chat_with_whole_states_is_reused_after_a_restart_although_its_e
     second = replace(first, prompt=(*first.prompt[:-4], *PROMPT[:20]))
     assert await cached(tmp_path, FRONT, BACK, request=first, state_bytes=1000) == 0
     assert await cached(tmp_path, FRONT, BACK, request=second, state_bytes=1000) >= 0.97 * prompt_len
+
+
+@virtual
+async def test_a_prompt_that_was_saved_after_a_failover_is_reused_after_a_restart(tmp_path):
+    async with started(tmp_path, WHOLE, WHOLE, recurrent=True) as room, trio.open_nursery() as nursery:
+        nursery.start_soon(room.ask, ENTRY, replace(REQUEST, max_tokens=200, pinned=(node_id(2),)))
+        while not any(hop.final > len(PROMPT) + 150 for hop in room.nodes[2].service.hops):
+            await trio.sleep(0.1)
+        room.kill(2)
+    assert await cached(tmp_path, recurrent=True) >= KEPT - TURN_BREAKPOINT_TOLERANCE
