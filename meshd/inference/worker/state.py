@@ -48,6 +48,15 @@ class MarkableState(Protocol):
 
 
 @runtime_checkable
+class WindowedState(Protocol):
+    """A `State` that drops the KV cache which has left its sliding window."""
+
+    def keep_window(self) -> None:
+        """Keep the window at the current position, which is the end of the prompt, for the conversation's next turn."""
+        ...
+
+
+@runtime_checkable
 class SharingState(Protocol):
     """A `State` that shares its memory with the states that are copied from it (`State.copy_from`)."""
 

@@ -171,6 +171,9 @@ class SlidingWindowState(LlamaState):
     def mark(self, _evict: Callable[[], bool] = bool, /) -> None:
         self._cache.mark(self.own_sequence(), self.have)
 
+    def keep_window(self) -> None:
+        self._kept.before_pass(self.have, self.have)
+
     def piece_end(self, part: LayerRange, start: int, end: int, /) -> int:
         if self.sequence is None or not self._window.bytes_in(part):
             return end

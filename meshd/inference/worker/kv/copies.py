@@ -13,10 +13,9 @@ from meshd.inference.worker.copying_stage import CopyingStage, RecurrentStage
 from meshd.inference.worker.kv.copy_store import Copy, CopyStore
 from meshd.inference.worker.kv.sessions import Sessions
 from meshd.inference.worker.kv.spool import spooled
-from meshd.inference.worker.state import MarkableState, State
+from meshd.inference.worker.state import MarkableState, State, WindowedState
 from meshd.links.codec import Packed
 from meshd.links.interface import Message
-from meshd.vocabulary import LayerRange
 
 # These are the message types of the KV replication calls.
 KINDS: Final = frozenset(
@@ -158,24 +157,29 @@ class WorkerCopies:
                     self._stage.write_rows(state, parts, end)
             else:
                 self._ledger.expect(ask.layers, expected)
-                self._write(state, copy, ask.layers, start, end)
+                self._write(state, copy, ask, start, end)
             self.store.restored(ask.source, end, failover=failover)
         elif source is not None and not ask.move:
             state.copy_from(source.state, end)
         self._sessions.touch(ask.session, ask.layers, now)
         return end
 
-    def _write(self, state: State, copy: Copy, layers: LayerRange, start: int, end: int) -> None:
+    def _write(self, state: State, copy: Copy, ask: Restore, start: int, end: int) -> None:
         """Append positions ``[start, end)`` of a replicated KV cache to a session, with a checkpoint at each breakpoint.
 
-        Every write ends with an ordinary checkpoint, which is enough for the turn's own breakpoint.
+        For a recurrent model, every write ends with an ordinary checkpoint, which is enough for the turn's own
+        breakpoint. A sliding window is also kept at the end of the prompt, as it was on the node that computed it.
         """
-        for mark in sorted({*copy.marks, copy.turn_snapshot(layers)}):
+        layers = ask.layers
+        prompt_end = ask.prompt_len if isinstance(state, WindowedState) else 0
+        for mark in sorted({*copy.marks, copy.turn_snapshot(layers), prompt_end}):
             is_restorable = start < mark <= end and copy.reach(layers, start, mark) == mark
             if is_restorable and isinstance(state, MarkableState):
                 self._stage.write_rows(state, copy.rows(layers, start, mark), mark)
                 if mark in copy.marks:
                     state.mark(self._ledger.evict_cached)
+                if mark == prompt_end:
+                    cast(WindowedState, state).keep_window()
                 start = mark
         if start < end:
             self._stage.write_rows(state, copy.rows(layers, start, end), end)

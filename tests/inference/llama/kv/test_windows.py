@@ -153,6 +153,20 @@ def test_a_copy_that_begins_late_takes_over(model_of):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("failover_at", [PROMPT + 9, END - 9])
+def test_the_checkpoint_at_the_end_of_the_prompt_survives_a_failover(model_of, failover_at):
+    model = model_of("gemma3")
+    primary, standby = Worker(model.stage()), Worker(model.stage())
+    primary.step(WHOLE, 0, IDS[:failover_at], prompt=PROMPT)
+    primary.copy_to(standby, WHOLE, WHOLE, failover_at)
+    assert standby.restore(WHOLE, failover_at, prompt=PROMPT) == failover_at
+    truth = standby.step(WHOLE, failover_at, IDS[failover_at:END], prompt=PROMPT)
+    assert standby.stage.reach(standby.sessions.get("s", WHOLE).state, PROMPT) == PROMPT
+    again = standby.step(WHOLE, PROMPT, IDS[PROMPT : failover_at + 1], prompt=PROMPT)
+    np.testing.assert_array_equal(again[-1], truth[0])
+
+
+@pytest.mark.slow
 def test_a_standby_that_is_short_of_memory_keeps_the_window_and_asks_for_an_earlier_one_again(model_of):
     model = model_of("gemma3")
     budget = kv_bytes_for(model.spec, WHOLE, END) * 5 // 2
@@ -208,8 +222,8 @@ def test_a_node_that_keeps_all_tokens_exchanges_whole_pieces_and_refuses_others(
         sender.copy_to(receiver, WHOLE, WHOLE, end, session)
         assert receiver.restore(WHOLE, end - 5, session, session, 70) == end - 5
         np.testing.assert_array_equal(receiver.step(WHOLE, end - 5, IDS[end - 5 : end], session, 70), truth[-5:])
-    pieces = (ours.ask(Export("long", WHOLE, WHOLE, at, END, MB), Exported) for at in (0, END - SPAN))
-    assert [piece.windowless for piece in pieces] == [True, False]
+    pieces = (ours.ask(Export("long", WHOLE, WHOLE, at, END, MB), Exported) for at in (0, 70, END - SPAN))
+    assert [piece.windowless for piece in pieces] == [False, True, False]
     with pytest.raises(Busy, match="sliding window"):
         ours.copy_to(theirs, WHOLE, WHOLE, END, "long")
 
