@@ -132,6 +132,17 @@ def test_large_families_hold_no_matrix_and_give_the_bits_from_memory(tmp_path, m
 
 
 @pytest.mark.slow
+def test_a_shard_with_only_the_dense_layers_of_a_sparse_model_runs_from_disk(tmp_path, kernels):
+    folder = stored(write_narrow("minimax-m3", tmp_path / "narrow.gguf", 4), tmp_path / "m")
+    dense = LayerRange(0, 2)
+    loaded = LlamaStage(folder, dense, threads=1, kv_bytes=32 * MB, kernels=kernels)
+    streamed = from_disk(folder, dense, kernels)
+    np.testing.assert_array_equal(logits_of([streamed]), logits_of([loaded]))
+    loaded.close()
+    streamed.close()
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("architecture", ["llama", "gemma3", "qwen35moe"])
 def test_earlier_positions_can_be_exported_within_a_pass(tmp_path, kernels, architecture):
     stage = from_disk(stored(tiny_gguf(tmp_path / "tiny.gguf", architecture), tmp_path / "m"), FRONT, kernels)

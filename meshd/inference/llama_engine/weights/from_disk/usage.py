@@ -37,8 +37,9 @@ def streamable(piece: GgufSlice, backend: CpuBackend, *, own_kernels: bool, read
     uses: dict[str, set[MatmulUse | None]] = {}
     with contextlib.ExitStack() as stack:
         model = stack.enter_context(contextlib.closing(Model(empty)))
+        # A serving context has several sequences. With only one, MiniMax M3 would build a different graph.
         context = Context(
-            model, cells=KV_CELL_GRANULARITY, sessions=1, rows=PASS_ROWS, threads=1, kv_type=F16, backend=backend
+            model, cells=KV_CELL_GRANULARITY, sessions=2, rows=PASS_ROWS, threads=1, kv_type=F16, backend=backend
         )
         stack.callback(context.close)
         # Inspect both batch sizes, because some layers use a different graph for a single token.
@@ -49,7 +50,7 @@ def streamable(piece: GgufSlice, backend: CpuBackend, *, own_kernels: bool, read
                         uses.setdefault(name, set()).add(use)
     # Matrices that text never uses, such as CogVLM's vision experts, stay on disk too. A resident stage does not pack
     # them either.
-    for part in filter(_is_quantised_layer_matrix, stored.values()):
+    for part in filter(_is_layer_projection, stored.values()):
         uses.setdefault(part.name, {MatmulUse(packed=False, experts=1)})
     return {name: use for name, (use, *others) in uses.items() if use is not None and not others}
 
@@ -59,10 +60,11 @@ def must_be_resident(part: Part, streamed: Mapping[str, MatmulUse]) -> bool:
     return part.place is not None and part.name not in streamed and part.name != f"{TABLE}.weight"
 
 
-def _is_quantised_layer_matrix(part: Part) -> bool:
+def _is_layer_projection(part: Part) -> bool:
+    """Whether a layer can use this tensor only in a matmul. Other float matrices may be tables or convolutions."""
     block_values, _ = BLOCKS[part.kind]
     is_matrix = len(part.shape[:-1]) == 1
-    return part.name.startswith("blk.") and is_matrix and block_values > 1
+    return part.name.startswith("blk.") and is_matrix and (block_values > 1 or part.name.endswith("_proj.weight"))
 
 
 def _uses(node: GgmlTensor, stored: Mapping[str, Part], *, own_kernels: bool) -> Iterator[tuple[str, MatmulUse | None]]:
