@@ -66,12 +66,20 @@ def complete_on_node(room, prompt, length):
     return response, cached_tokens(response)
 
 
+def _lines(stream):
+    """Yield a response's lines. httpx's own method also splits at Unicode line breaks, which random tokens contain."""
+    rest = ""
+    for text in stream.iter_text():
+        *lines, rest = (rest + text).split("\n")
+        yield from lines
+
+
 def complete_on_server(url, prompt, length):
     body = {"prompt": prompt, "n_predict": length, "temperature": 0, "stream": True, "return_tokens": True}
     with httpx.Client(trust_env=False, timeout=_TIMEOUT_S, verify=False) as client:
         response = Streamed(time.perf_counter())
         with client.stream("POST", f"{url}/completion", json=body) as stream:
-            for line in stream.raise_for_status().iter_lines():
+            for line in _lines(stream.raise_for_status()):
                 if line.startswith("data: {"):
                     response.last = json.loads(line.removeprefix("data: "))
                     assert "error" not in response.last, response.last
