@@ -78,19 +78,67 @@ class Member:
     refuses: bool = False  # The device refuses connections: nothing listens at the node's address.
 
     @property
+    def is_alive(self) -> bool:
+        """Whether the member responds to gossip, and is neither suspected nor draining."""
+        return self.state is NodeStatus.ALIVE
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether the member has missed probes, but has not been declared dead yet."""
+        return self.state is NodeStatus.SUSPECT
+
+    @property
+    def is_dead(self) -> bool:
+        """Whether gossip has declared the member failed. It may still be expected back (`is_here`)."""
+        return self.state is NodeStatus.DEAD
+
+    @property
+    def has_left(self) -> bool:
+        """Whether the member has announced its shutdown."""
+        return self.state is NodeStatus.LEFT
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether the member has announced that it finishes its requests and accepts no new ones."""
+        return self.advert.draining or self.state is NodeStatus.DRAINING
+
+    @property
+    def is_present(self) -> bool:
+        """Whether a message may reach the member now: it has neither died nor left."""
+        return self.state not in (NodeStatus.DEAD, NodeStatus.LEFT)
+
+    @property
     def is_here(self) -> bool:
         """Whether the member is in the room, or is expected back after a brief network outage."""
-        return self.awaited or self.state not in (NodeStatus.DEAD, NodeStatus.LEFT)
+        return self.awaited or self.is_present
+
+    @property
+    def accepts_work(self) -> bool:
+        """Whether new work may be sent to the member now, if only as a last resort."""
+        return self.is_present and self.counts_in_plans
+
+    @property
+    def is_available(self) -> bool:
+        """Whether the member accepts work and is not suspected. Optional work goes only to such members."""
+        return self.is_alive and self.counts_in_plans
+
+    @property
+    def counts_in_plans(self) -> bool:
+        """Whether the member accepts work, or is expected to after a brief outage, during which no layers should move."""
+        return self.is_here and not self.is_draining and self.incompatible is None
 
     @property
     def is_unresponsive(self) -> bool:
         """Whether the member has stopped responding, but is not yet considered to have left the cluster."""
-        return self.awaited or self.state is NodeStatus.SUSPECT
+        return self.awaited or self.is_suspect
 
     @property
     def may_return(self) -> bool:
         """Whether the member could return from an outage: it is not known to have exited, and was not rejected."""
-        return not self.refuses and self.state is not NodeStatus.LEFT and self.admitted is not False
+        # At a remote member's public address, it may be the router that refuses connections.
+        is_behind_router = self.advert.outside is not None and self.far_ms > 0
+        has_exited = self.has_left or (self.refuses and not is_behind_router)
+        return not has_exited and self.admitted is not False
 
     @property
     def reported_state(self) -> NodeStatus:
@@ -106,17 +154,8 @@ class Member:
 
     @property
     def routable(self) -> bool:
-        """Whether requests may be routed to the member.
-
-        It must be alive (or suspect, as a last resort), admitted and compatible, hold layers, and not be draining.
-        """
-        return (
-            self.state in (NodeStatus.ALIVE, NodeStatus.SUSPECT)
-            and self.admitted is True
-            and self.incompatible is None
-            and self.advert.offer.layers is not None
-            and not self.advert.draining
-        )
+        """Whether requests may be routed to the member: it accepts work, and holds layers that were admitted."""
+        return self.accepts_work and self.admitted is True and self.advert.offer.layers is not None
 
     def proven(self, *, judged: bool) -> bool:
         """Return whether the member's layers count as verified.
@@ -190,7 +229,7 @@ class Member:
     @property
     def last_resort(self) -> bool:
         """Whether the member is suspect or overloaded (jammed), and so is used only if no better node holds its layers."""
-        return self.state is NodeStatus.SUSPECT or self.health.jammed
+        return self.is_suspect or self.health.jammed
 
 
 @dataclass(frozen=True, slots=True)

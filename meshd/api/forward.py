@@ -197,23 +197,16 @@ class RequestForwarder:
 
         The result is empty after the timeout, or once this node has loaded the model itself.
         """
-        while expected := reconnect_deadline.renew(_lost_entries(self._directory(), lost), trio.current_time()):
+        while expected := reconnect_deadline.renew(self._members(lost), trio.current_time()):
             if can_serve_alone(self._directory(), digest):
                 break
             await trio.sleep(RECONNECT_DELAY_S)
-            if present := deque(filter(_present, expected)):
+            if present := deque(member for member in expected if member.accepts_work):
                 return present
         return deque()
 
-
-def _lost_entries(directory: Directory, lost: Collection[NodeId]) -> list[Member]:
-    """Return the members whose ids are in ``lost``.
-
-    A refused connection to a remote member's public address is disregarded. It may come from a router, so it does not
-    prove that the node has exited.
-    """
-    members = filter(None, map(directory.get, sorted(lost)))
-    return [replace(each, refuses=False) if each.advert.outside and each.far_ms else each for each in members]
+    def _members(self, nodes: Collection[NodeId]) -> list[Member]:
+        return list(filter(None, map(self._directory().get, sorted(nodes))))
 
 
 def _note_failure(reconnect_deadline: ReconnectDeadline, entry: NodeId, error: MeshdError, *, heard_s: float) -> None:
@@ -290,7 +283,7 @@ def entries(directory: Directory, digest: str) -> list[Member]:
         member
         for member in directory.focused(digest).peers
         if member.advert.entry and member.advert.offer.digest and digest in ("", member.advert.offer.digest)
-        if _present(member) and _trusted(member, ours)
+        if member.accepts_work and _trusted(member, ours)
     ]
     # Older nodes cannot serve a model with a quantised KV cache.
     if any(member.advert.offer.kv_type != F16 for member in found):
@@ -308,10 +301,6 @@ def entries(directory: Directory, digest: str) -> list[Member]:
         )
 
     return sorted(found, key=rank)
-
-
-def _present(member: Member) -> bool:
-    return member.state in ("alive", "suspect") and not member.advert.draining and member.incompatible is None
 
 
 def _trusted(member: Member, ours: str) -> bool:

@@ -16,7 +16,7 @@ from meshd.models.dtypes import GGUF
 from meshd.models.sizes.kv_budget import kv_bytes_for, kv_type_of, tokens_held, with_kv_type
 from meshd.planning.node_memory import legacy_context_limit
 from meshd.status import coverage
-from meshd.vocabulary import Q8, LayerRange, ModelSpec, NodeId, NodeStatus
+from meshd.vocabulary import Q8, LayerRange, ModelSpec, NodeId
 
 # A context below this many tokens counts as short, because it is too small for documents and coding agents.
 SHORT_CONTEXT_TOKENS: Final = 32_768
@@ -83,8 +83,7 @@ def _widest(
 
 
 def _present(member: Member) -> bool:
-    alive = member.state in (NodeStatus.ALIVE, NodeStatus.SUSPECT) and not member.advert.draining
-    return alive and member.admitted is not False and member.incompatible is None
+    return member.accepts_work and member.admitted is not False
 
 
 def _tokens_at(member: Member, layers: LayerRange, spec: ModelSpec) -> int:

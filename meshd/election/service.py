@@ -31,7 +31,7 @@ from meshd.planning.footprint import unshardable_note
 from meshd.planning.settings import ElectionSettings
 from meshd.signals import Signal
 from meshd.status.model import AWAY, NO_REASON, Reason, ReasonCode
-from meshd.vocabulary import Advert, Demand, LayerRange, Loading, ModelSpec, NodeId, NodeStatus
+from meshd.vocabulary import Advert, Demand, LayerRange, Loading, ModelSpec, NodeId
 
 # A request that asks a peer to keep some layers loaded times out after this long.
 HOLD_REQUEST_TIMEOUT_S: Final = 5.0
@@ -293,11 +293,7 @@ class ElectionService:
 
 def leaving(directory: Directory) -> frozenset[NodeId]:
     """Return the nodes that are draining or have left gracefully."""
-    return frozenset(
-        key
-        for key, member in directory.members.items()
-        if member.advert.draining or member.state in (NodeStatus.DRAINING, NodeStatus.LEFT)
-    )
+    return frozenset(key for key, member in directory.members.items() if member.is_draining or member.has_left)
 
 
 def taking_part(directory: Directory) -> list[Member]:
@@ -306,12 +302,7 @@ def taking_part(directory: Directory) -> list[Member]:
     Nodes that are draining, have failed verification or use an incompatible protocol are excluded. They get no new
     requests, so counting them as replicas would leave their layers unserved.
     """
-    return [
-        member
-        for member in directory.members.values()
-        if member.is_here and member.state is not NodeStatus.DRAINING
-        if member.admitted is not False and member.incompatible is None
-    ]
+    return [member for member in directory.members.values() if member.counts_in_plans and member.admitted is not False]
 
 
 def claim_of(advert: Advert) -> Claim:

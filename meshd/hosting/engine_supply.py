@@ -29,7 +29,7 @@ from meshd.signals import Signal
 from meshd.system.job_lines import JobLine
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
-from meshd.vocabulary import NodeId, NodeStatus
+from meshd.vocabulary import NodeId
 
 # The node checks for missing engines at this interval.
 POLL_S: Final = 1.0
@@ -173,7 +173,7 @@ class EngineSupply:
     async def _from_peers(self, sha256: str) -> bool:
         if await trio.to_thread.run_sync(_downloads().find, sha256):
             return True
-        for peer in [peer.node_id for peer in self._roster.directory.peers if peer.state is NodeStatus.ALIVE]:
+        for peer in [peer.node_id for peer in self._roster.directory.peers if peer.is_alive]:
             name = self._roster.directory.label(peer)
             try:
                 with trio.fail_after(FILE_TIMEOUT_S):

@@ -24,10 +24,9 @@ from meshd.links.rpc import ask_peer
 from meshd.node.leaving import forget_room, require_own_key
 from meshd.node.network import BLOCKED
 from meshd.saver import Saver
-from meshd.vocabulary import NodeId, NodeStatus
+from meshd.vocabulary import NodeId
 
 COMMAND_TIMEOUT_S: Final = 5.0
-_REACHABLE_STATES: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
 # Device commands are not sent to nodes that report this meshd version. Several early releases share the version number,
 # and the oldest of them would mistake a command for an inference request.
 _LEGACY_VERSION: Final = "0.1.0"
@@ -163,4 +162,4 @@ def _too_old(name: str, member: Member) -> Conflict:
 
 
 def _is_reachable(member: Member) -> bool:
-    return member.state in _REACHABLE_STATES and not member.blocked
+    return member.is_present and not member.blocked

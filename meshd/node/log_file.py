@@ -26,7 +26,7 @@ from meshd.links.codec import Count, Packed
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.system.state_folder import LOG_BYTES, LOG_FILE
-from meshd.vocabulary import NodeId, NodeStatus
+from meshd.vocabulary import NodeId
 
 LOG_REQUEST_TIMEOUT_S: Final = 10.0
 
@@ -118,7 +118,7 @@ class LogService:
         name = self._roster.directory.label(member.node_id)
         if member.node_id == self._roster.self_id:
             found = await self._read(asked)
-        elif member.state in (NodeStatus.DEAD, NodeStatus.LEFT):
+        elif not member.is_present:
             raise NotReady(f"{name} is offline; run `meshd logs` on that device")
         else:
             try:

@@ -485,7 +485,7 @@ class Announcer:
         if what == self._announced.get(name) or not is_settled:
             return
         self._announced[name] = what
-        healthy = sum(member.state == "alive" for member in directory.peers)
+        healthy = sum(member.is_alive for member in directory.peers)
         url, mesh = self._addresses()
         text = f"{what} {url} mesh {mesh} {healthy} healthy peer{'' if healthy == 1 else 's'}"
         # If the node serves no layers, the log line explains why.

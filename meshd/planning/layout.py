@@ -13,9 +13,9 @@ from typing import Final
 
 from meshd.directory import Directory, Member
 from meshd.planning.footprint import Footprint
-from meshd.planning.room import RoomDevice, takes_work
+from meshd.planning.room import RoomDevice
 from meshd.status.coverage import counts
-from meshd.vocabulary import Advert, Demand, LayerRange, NodeId, NodeStatus
+from meshd.vocabulary import Advert, Demand, LayerRange, NodeId
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -147,7 +147,7 @@ def is_exclusive(advert: Advert) -> bool:
 
 def working(directory: Directory) -> list[Member]:
     """Return the members that count in plans: present, compatible and not draining."""
-    return [member for member in directory.members.values() if takes_work(member)]
+    return [member for member in directory.members.values() if member.counts_in_plans]
 
 
 def layout_of(directory: Directory, views: Mapping[str, Directory], footprints: Mapping[str, Footprint]) -> Layout:
@@ -163,7 +163,7 @@ def layout_of(directory: Directory, views: Mapping[str, Directory], footprints: 
         if serving := [m for m in working(view) if m.advert.offer.digest == digest and m.admitted is not False]:
             models.append(_model(digest, serving, footprints.get(digest)))
             parts.update(filter(None, (_part(member, judged=digest in views) for member in serving)))
-    alive = [member.advert for member in members if member.state is NodeStatus.ALIVE]
+    alive = [member.advert for member in members if member.is_alive]
     free = {advert.node_id: advert.free_bytes for advert in alive if advert.free_bytes is not None}
     return Layout(tuple(models), frozenset(parts), free)
 
@@ -191,7 +191,7 @@ def _part(member: Member, *, judged: bool) -> ModelPart | None:
     offer, residence = member.advert.offer, member.advert.offer.residence
     if (layers := offer.assigned) is None:
         return None
-    serving = layers == offer.layers and member.state is NodeStatus.ALIVE and member.proven(judged=judged)
+    serving = layers == offer.layers and member.is_alive and member.proven(judged=judged)
     if residence is None:
         return ModelPart(member.node_id, offer.digest, layers, movable=False, serving=serving)
     return ModelPart(

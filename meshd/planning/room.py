@@ -14,7 +14,7 @@ from meshd.planning.capacity import lane_budget, sane_ms, weight_budget
 from meshd.planning.footprint import Footprint, Sizes
 from meshd.planning.settings import ElectionSettings
 from meshd.status.documents import PeerEntry
-from meshd.vocabulary import MB, Advert, Capability, GpuMemory, LayerRange, NodeId, NodeStatus
+from meshd.vocabulary import MB, Advert, Capability, GpuMemory, LayerRange, NodeId
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,18 +73,9 @@ class RoomDevice:
         return size_bytes if self.disk_mb is None else min(size_bytes, max(self.disk_mb * MB - table_bytes, 0))
 
 
-def takes_work(node: Member | PeerEntry) -> bool:
-    """Return whether a node counts in plans: it is present, is not draining and has a compatible protocol."""
-    if isinstance(node, Member):
-        stays = node.is_here and node.state is not NodeStatus.DRAINING and not node.advert.draining
-    else:
-        stays = node.state in (NodeStatus.ALIVE, NodeStatus.SUSPECT) and not node.beacon_only
-    return stays and not node.incompatible
-
-
 def takes_part(node: Member | PeerEntry) -> bool:
     """Return whether a node is eligible for layers, which requires that it accepts work and is not blocked."""
-    return takes_work(node) and not node.blocked
+    return node.counts_in_plans and not node.blocked
 
 
 @dataclass(frozen=True, slots=True)

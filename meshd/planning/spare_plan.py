@@ -22,7 +22,7 @@ from meshd.directory import Directory
 from meshd.models.sizes.experts import read_bytes
 from meshd.planning.footprint import Sizes
 from meshd.status.coverage import absent, counts, missing, runs_at_most, segments
-from meshd.vocabulary import MAX_SPARES, MB, LayerRange, ModelSpec, NodeId, NodeStatus, Spare, SpareDisk
+from meshd.vocabulary import MAX_SPARES, MB, LayerRange, ModelSpec, NodeId, Spare, SpareDisk
 
 # A disk may serve layers only if it can read the weights that one token needs within this time.
 MAX_TOKEN_LATENCY_S: Final = 10.0
@@ -54,7 +54,8 @@ class SpareNode:
 def spare_nodes(directory: Directory, digest: str) -> list[SpareNode]:
     """Return the members that may store a model's layers on disk for failover (spares).
 
-    They must be present, must not be draining, and must not have failed the verification of their outputs.
+    A member in a brief outage keeps its layers (`Member.counts_in_plans`), but does not count here, because spares
+    are what serves those layers in the meantime.
     """
     return [
         SpareNode(
@@ -66,10 +67,7 @@ def spare_nodes(directory: Directory, digest: str) -> list[SpareNode]:
             offer.loading.layers if offer.loading else None,
         )
         for node, member in sorted(directory.members.items())
-        if member.state in (NodeStatus.ALIVE, NodeStatus.SUSPECT) and not member.advert.draining
-        if member.admitted is not False
-        and member.incompatible is None
-        and (offer := member.advert.offer).digest == digest
+        if member.accepts_work and member.admitted is not False and (offer := member.advert.offer).digest == digest
     ]
 
 

@@ -373,6 +373,19 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
         return self.state in _PRESENT_STATES
 
     @property
+    def is_suspect(self) -> bool:
+        return self.state == NodeStatus.SUSPECT
+
+    @property
+    def is_draining(self) -> bool:
+        return self.state == NodeStatus.DRAINING
+
+    @property
+    def counts_in_plans(self) -> bool:
+        """Whether the node is reachable, is not draining and has a compatible protocol."""
+        return self.is_present and not (self.beacon_only or self.is_draining or self.incompatible)
+
+    @property
     def is_beyond_lan(self) -> bool:
         """Whether the node is behind a gateway, a NAT or the internet, so its ports need not be reachable from here."""
         try:

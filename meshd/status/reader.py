@@ -12,7 +12,6 @@ from meshd.status.coverage import Arrival
 from meshd.status.documents import HiveDocument, ListedEntry, ModelEntry, OwnModel, PeerEntry, StatusDocument
 from meshd.status.model import DRAINED, NO_REASON, HostFacts, judge
 from meshd.status.shapes import converted
-from meshd.vocabulary import NodeStatus
 
 _Document = TypeVar("_Document", bound=Struct)
 _Reasoned = TypeVar("_Reasoned", StatusDocument, OwnModel, ListedEntry)
@@ -65,7 +64,7 @@ def _peer(peer: PeerEntry) -> PeerEntry:
     if peer.models or not peer.model:
         return peer
     serves = peer.layers is not None
-    draining = DRAINED if peer.state == NodeStatus.DRAINING else NO_REASON
+    draining = DRAINED if peer.is_draining else NO_REASON
     status = judge(HostFacts(draining=draining, serves=serves, loading=None if serves else peer.loading))
     only = ModelEntry(
         model=peer.model,

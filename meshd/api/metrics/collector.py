@@ -166,7 +166,7 @@ class RoomCollector(Collector):
         for status in NodeStatus:
             members.add_metric([str(status)], counts[status])
         yield members
-        here = [m for m in directory.peers if m.state not in (NodeStatus.DEAD, NodeStatus.LEFT)]
+        here = [m for m in directory.peers if m.is_present]
         unadmitted = sum(m.admitted is not True for m in here if m.advert.offer.layers is not None)
         yield _gauge("meshd_peers_not_admitted", "Peers with layers that this node has not verified.", unadmitted)
         yield _gauge(

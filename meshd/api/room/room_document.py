@@ -21,7 +21,6 @@ from meshd.planning.capacity import usual_weights_mb
 from meshd.status.doctor.diagnosis import diagnose
 from meshd.status.doctor.evidence import Documents
 from meshd.status.documents import RoomDocument, StatusDocument, to_json
-from meshd.vocabulary import NodeStatus
 
 CACHE_TTL_S: Final = 0.5
 MAX_RECENT_EVENTS: Final = 60
@@ -74,7 +73,7 @@ def targets(members: Sequence[Member], label: Callable[[Member], str]) -> list[d
     found = []
     for member in members:
         endpoint = http_of(member)
-        if endpoint is None or member.state is NodeStatus.LEFT:
+        if endpoint is None or member.has_left:
             continue
         labels = {
             "node": label(member),

@@ -20,7 +20,7 @@ from meshd.chain.routing.splits import head_layers
 from meshd.directory import Directory, Member, Roster
 from meshd.errors import MeshdError
 from meshd.links.interface import Links
-from meshd.vocabulary import ModelSpec, NodeId, NodeStatus, Route
+from meshd.vocabulary import ModelSpec, NodeId, Route
 
 log = logging.getLogger(__name__)
 
@@ -92,7 +92,7 @@ def round_trip_s(member: Member) -> float:
 
 def _can_draft(member: Member, digest: str) -> bool:
     advert = member.advert
-    well = member.state is NodeStatus.ALIVE and member.incompatible is None and member.admitted is not False
+    well = member.is_available and member.admitted is not False
     exempt = member.health.yielding or member.health.on_ac is False or member.far_ms > 0
     return well and not exempt and advert.offer.digest == digest and advert.offer.pipelines and not advert.draining
 

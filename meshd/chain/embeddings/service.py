@@ -35,7 +35,7 @@ from meshd.inference.worker.calls.messages import Rows
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.signals import Signal
-from meshd.vocabulary import Loading, NodeId, NodeStatus
+from meshd.vocabulary import Loading, NodeId
 
 # A waiting request checks at least this often for failed replicas, overdue batches and timeouts.
 POLL_S: Final = 0.1
@@ -243,7 +243,7 @@ class EmbeddingService:
                 offer, node = member.advert.offer, member.node_id
                 token_ms = member.advert.capability.layer_ms_64 * offer.num_layers / 64
                 token_ms += _RELAY_MS_PER_TOKEN * (node != self._roster.self_id)
-                suspect = member.state is NodeStatus.SUSPECT
+                suspect = member.is_suspect
                 found.append(PoolReplica(node, token_ms / 1000, offer.kv_tokens, self._queued[node], suspect))
         return found
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from meshd.directory import Directory
-from meshd.vocabulary import NodeId, NodeStatus, Route
+from meshd.vocabulary import NodeId, Route
 
 # Requests wait at most this long for a new replica to be verified. That allows time to connect to it, possibly through
 # a gateway, and to retry the verification.
@@ -33,7 +33,7 @@ class AdmissionWait:
         pending = {
             (peer.node_id, peer.advert.epoch, offer.generation): offer.layers
             for peer in directory.peers
-            if peer.state is NodeStatus.ALIVE and peer.admitted is None and not peer.one_way
+            if peer.is_alive and peer.admitted is None and not peer.one_way
             if (offer := peer.advert.offer).digest == digest and offer.layers is not None
         }
         self._expires = {replica: at for replica, at in self._expires.items() if replica in pending}

@@ -14,7 +14,7 @@ from meshd.chain.routing.planner import Planner
 from meshd.directory import Directory, Member
 from meshd.status.coverage import Arrival, absent, mean_progress
 from meshd.status.coverage import missing as uncovered
-from meshd.vocabulary import MB, Hop, LayerRange, ModelSpec, NodeId, NodeStatus, Route, slowest_s
+from meshd.vocabulary import MB, Hop, LayerRange, ModelSpec, NodeId, Route, slowest_s
 
 DEFAULT_RETRY_AFTER_S: Final = 5.0  # This retry delay is suggested when no loading progress has been observed.
 MAX_RETRY_AFTER_S: Final = 60.0
@@ -35,7 +35,7 @@ def arriving(directory: Directory, digest: str, missing: Iterable[LayerRange]) -
 
 def _arrival(member: Member, digest: str) -> Arrival | None:
     offer = member.advert.offer
-    if offer.digest != digest or member.state is not NodeStatus.ALIVE or member.incompatible is not None:
+    if offer.digest != digest or not member.is_available:
         return None
     if offer.loading is not None:
         return Arrival(offer.loading.layers, offer.loading.progress)
@@ -57,7 +57,7 @@ def stored(directory: Directory, digest: str, avoid: Collection[NodeId] = ()) ->
     return [
         layers
         for member in directory.members.values()
-        if member.state is NodeStatus.ALIVE and not member.advert.draining and member.node_id not in avoid
+        if member.is_alive and not member.advert.draining and member.node_id not in avoid
         if member.admitted is not False and member.incompatible is None
         if (offer := member.advert.offer).digest == digest and (own := offer.assigned)
         for layers in absent(offer.stored, [own])
@@ -71,7 +71,7 @@ def spare_start_s(directory: Directory, spec: ModelSpec, missing: Collection[Lay
     Such a node first hashes, benchmarks and verifies the layers at disk speed. It stops advertising them as soon as one
     of these steps fails.
     """
-    offers = (member.advert.offer for member in directory.members.values() if member.state is NodeStatus.ALIVE)
+    offers = (member.advert.offer for member in directory.members.values() if member.is_alive)
     starting = {
         spare.layers
         for offer in offers
@@ -91,7 +91,7 @@ def awaits_placement(directory: Directory, spec: ModelSpec) -> bool:
         and member.advert.offer.loading is None
         and member.advert.may_hold(spec.digest)
         and member.advert.capability.capacity_mb > layer_mb
-        and member.state is NodeStatus.ALIVE
+        and member.is_alive
         and member.incompatible is None
         and not member.advert.draining
         for member in directory.members.values()
@@ -201,7 +201,7 @@ class DirectoryReplicas:
             for node, part in self._standbys
             if layers.covers(part) and node not in avoid
             for member in directory.replicas(part, self._digest)
-            if member.node_id == node and member.state is NodeStatus.ALIVE and not member.health.yielding
+            if member.node_id == node and member.is_alive and not member.health.yielding
             if self._arith_of(member) == arith or not exact
         ]
         if not hops:
@@ -225,7 +225,7 @@ class DirectoryReplicas:
         return spare is not None and spare.routable
 
     def unhealthy_nodes(self) -> set[NodeId]:
-        return {node for node, member in self._directory().members.items() if member.state is not NodeStatus.ALIVE}
+        return {node for node, member in self._directory().members.items() if not member.is_alive}
 
     def member(self, node: NodeId) -> Member | None:
         return self._directory().get(node)
@@ -267,7 +267,7 @@ class DirectoryReplicas:
     def _may_serve_soon(self, member: Member, layers: LayerRange) -> bool:
         held = member.advert.offer.layers
         return (
-            member.state is NodeStatus.ALIVE
+            member.is_alive
             and member.admitted is None
             and member.incompatible is None
             and member.advert.offer.digest == self._digest
@@ -305,7 +305,7 @@ class DirectoryReplicas:
             others = [
                 each.advert.offer.layers
                 for each in self._directory().holders(self._digest)
-                if each.state is NodeStatus.ALIVE and not each.health.yielding
+                if each.is_alive and not each.health.yielding
                 if each.advert.offer.layers is not None and self._arith_of(each) == self._arith_of(member)
             ]
             if not uncovered(others, layers):
@@ -316,7 +316,7 @@ class DirectoryReplicas:
         member = self._directory().get(node)
         if member is None:
             return False
-        return member.advert.draining or member.state is NodeStatus.DRAINING or member.admitted is False
+        return member.is_draining or member.admitted is False
 
     def expected_s(self, route: Route, rows: int) -> float:
         total_ms = self._directory().crossing_ms(hop.node_id for hop in route)

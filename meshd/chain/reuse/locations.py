@@ -9,7 +9,7 @@ from meshd.chain.copies.placement import KvLocation, cover
 from meshd.chain.reuse.messages import Located
 from meshd.directory import Directory, Member
 from meshd.status.coverage import missing
-from meshd.vocabulary import Hop, LayerRange, NodeId, NodeStatus, Route
+from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 
 def states_of(answers: Mapping[NodeId, Located]) -> list[KvLocation]:
@@ -26,7 +26,7 @@ def holders(directory: Directory, digest: str, layers: LayerRange) -> list[Membe
     return [
         member
         for member in sorted(directory.peers, key=lambda member: member.far_ms)
-        if member.admitted and member.state in (NodeStatus.ALIVE, NodeStatus.DRAINING)
+        if member.admitted and member.is_present and not member.is_suspect
         if (offer := member.advert.offer).digest == digest
         if offer.layers and offer.layers.overlaps(layers)
     ]

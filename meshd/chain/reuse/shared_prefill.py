@@ -29,7 +29,7 @@ from meshd.directory import Roster
 from meshd.errors import MeshdError
 from meshd.inference.schedule import ID_BYTES
 from meshd.links.interface import Links, Message, Stream
-from meshd.vocabulary import NodeId, NodeStatus, Route
+from meshd.vocabulary import NodeId, Route
 
 _QUERY_TIMEOUT_S: Final = 0.25  # Replies from other entry nodes are ignored after this long.
 _MAX_QUERIED_PEERS: Final = 16
@@ -140,7 +140,7 @@ class SharedPrefills:
         peers = [
             member
             for member in sorted(self._roster.directory.peers, key=lambda member: -member.health.in_flight)
-            if member.state is NodeStatus.ALIVE and member.admitted is not False and not member.far_ms
+            if member.is_alive and member.admitted is not False and not member.far_ms
             if member.advert.offer.digest == digest and member.advert.offer.shares_prefills
         ]
         streams: list[Stream] = []

@@ -39,7 +39,7 @@ from meshd.chain.routing.stats import ArmStats, Topology
 from meshd.directory import Directory, Member
 from meshd.errors import BadRoute, StageUnavailable
 from meshd.status.coverage import missing
-from meshd.vocabulary import Hop, LayerRange, NodeId, NodeStatus, Route
+from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 # --- route signatures -------------------------------------------------------------------------------------------------
 # Routes are identified by node names for display, and by node ids in statistics.
@@ -149,11 +149,11 @@ def pinned_route(directory: Directory, digest: str, num_layers: int, pinned: tup
 def _why_not(member: Member) -> str:
     if member.beacon_only:
         return "it is heard by beacon only"
-    if member.state not in (NodeStatus.ALIVE, NodeStatus.SUSPECT):
+    if not member.is_present:
         return f"it is {member.state}"
     if member.incompatible is not None:
         return member.incompatible
-    if member.advert.draining:
+    if member.is_draining:
         return "it is draining"
     return member.admission or ("its admission is pending" if member.admitted is None else "it was not admitted")
 
@@ -637,7 +637,7 @@ def _health_penalty(member: Member, penalised: bool) -> float:
     An overloaded node responds late, whereas an unreachable one may not respond at all. A node that the gossip failure
     detector suspects is tried last.
     """
-    if member.state is NodeStatus.SUSPECT:
+    if member.is_suspect:
         return 2 * UNREACHABLE_PENALTY
     if penalised:
         return UNREACHABLE_PENALTY
@@ -652,9 +652,4 @@ def _after_losses(holder: Holder, lost: Collection[NodeId]) -> float:
 
 
 def _may_become_routable(member: Member) -> bool:
-    return (
-        member.admitted is None
-        and member.state is NodeStatus.ALIVE
-        and member.incompatible is None
-        and not member.advert.draining
-    )
+    return member.admitted is None and member.is_alive and member.incompatible is None and not member.advert.draining

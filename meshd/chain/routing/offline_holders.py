@@ -15,7 +15,7 @@ from meshd.chain.routing.black_holes import black_hole_among
 from meshd.directory import Directory, Member
 from meshd.errors import NO_REPLICA, StageUnavailable
 from meshd.status.documents import GoneReport
-from meshd.vocabulary import LayerRange, NodeStatus
+from meshd.vocabulary import LayerRange
 
 _MAX_NAMED_DEVICES: Final = 3  # A message names this many devices and only counts the rest.
 
@@ -44,19 +44,19 @@ def gone_holders(directory: Directory, digest: str, missing: Sequence[LayerRange
     has_lost_home = any(map(_is_silent_gateway, directory.peers))
     for member in directory.focused(digest).peers:
         offer, layers = member.advert.offer, member.advert.offer.layers
-        if member.reported_state not in (NodeStatus.DEAD, NodeStatus.LEFT) or offer.digest != digest or layers is None:
+        if member.is_present or member.beacon_only or offer.digest != digest or layers is None:
             continue
         if any(layers.overlaps(gap) for gap in missing):
             address = member.source or next(iter(member.advert.addresses), None)
             name = directory.label(member.node_id)
-            is_remote = has_lost_home and member.state is NodeStatus.DEAD
+            is_remote = has_lost_home and member.is_dead
             found.append(GoneHolder(name, address.host if address else "", layers, member.last_heard_s, is_remote))
     return sorted(found, key=lambda each: (each.gone_s is None, each.gone_s or 0.0))
 
 
 def _is_silent_gateway(member: Member) -> bool:
     was_on_lan = member.source in member.advert.addresses
-    return member.advert.outside is not None and member.state is NodeStatus.DEAD and not was_on_lan
+    return member.advert.outside is not None and member.is_dead and not was_on_lan
 
 
 def describe_gone(gone: Sequence[GoneHolder], *, addresses: bool = True) -> str:

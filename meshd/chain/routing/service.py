@@ -22,7 +22,7 @@ from meshd.errors import BadFrame, MeshdError, PeerError
 from meshd.links.codec import Amount, Packed
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
-from meshd.vocabulary import NodeId, NodeStatus
+from meshd.vocabulary import NodeId
 
 # This is the kind of message that requests a peer's route statistics.
 PULL: Final = "routes.pull"
@@ -92,7 +92,7 @@ class RouteShareService:
         for member in directory.peers:
             if member.admitted is False:
                 self._planner.peer_stats.merge(member.node_id, (), now)
-            elif member.state is NodeStatus.ALIVE and member.incompatible is None:
+            elif member.is_available:
                 runs.append((member.node_id, member.advert.epoch))
         due = [run for run in runs if self._due.get(run, now) <= now]
         self._due = {run: math.inf if run in due else self._due[run] for run in runs}

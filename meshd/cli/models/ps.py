@@ -20,7 +20,7 @@ from meshd.models.dtypes import file_format
 from meshd.status.documents import HiveDocument, PlacementRow, to_json
 from meshd.status.model import ModelState, ModelStatus
 from meshd.system.state_folder import holder_of
-from meshd.vocabulary import LayerRange, NodeStatus
+from meshd.vocabulary import LayerRange
 
 _STATE_WORDS: Final = {ModelState.PROVING: "checking", ModelState.OBSERVER: "no layers"}
 
@@ -70,7 +70,7 @@ def loaded_models(url: Sequence[str] | None, state: Path | None) -> list[LoadedM
         status = status_of(client)
         peers = peers_of(client)
         own = {model.model: model for model in status.models}
-        heard = [peer for peer in peers.present if peer.state != NodeStatus.SUSPECT]
+        heard = [peer for peer in peers.present if not peer.is_suspect]
         held = [(peer.name, model.model) for peer in heard for model in peer.models if model.layers]
         listed = (listed_in(client) or {}).values()
         contexts = {row.name: row.context_length for row in listed if row.state == ModelState.READY}

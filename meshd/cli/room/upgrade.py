@@ -44,7 +44,6 @@ from meshd.links.codec import Packed
 from meshd.status.documents import PeerEntry
 from meshd.status.model import ModelState
 from meshd.system.state_folder import StateFolder
-from meshd.vocabulary import NodeStatus
 
 # Other nodes have this long to take over a node's layers. The timer restarts while any of them is loading.
 REDUNDANCY_TIMEOUT_S: Final = 30.0
@@ -337,7 +336,7 @@ def _why_left_alone(node: PeerEntry, runs: NodeBuild | None, build: BuildWheel, 
     if _is_older(build.version, runs.version) and not downgrade:
         return f"the device runs the newer version {runs.version}; --downgrade replaces that version"
     # A drained node cannot demonstrate that the new build serves requests.
-    if node.state == NodeStatus.DRAINING and node.status.on_ac is False:
+    if node.is_draining and node.status.on_ac is False:
         return (
             runs.refusal
             or "the device is on battery and is not accepting requests; plug it in, and run this command again"

@@ -17,7 +17,7 @@ from meshd.planning.room import Room, RoomDevice, takes_part
 from meshd.planning.settings import ElectionSettings
 from meshd.status.documents import ListedEntry, ModelEntry, PeerEntry, PeersDocument
 from meshd.status.model import ENTRY_ONLY, NO_Q8
-from meshd.vocabulary import F16, Capability, NodeId, NodeStatus
+from meshd.vocabulary import F16, Capability, NodeId
 
 _PLACEHOLDER_NODE_ID: Final = NodeId("0" * 32)
 
@@ -102,7 +102,7 @@ class SeenRoom:
 
 
 def _why_no_part(peer: PeerEntry) -> str:
-    if peer.state == NodeStatus.DRAINING:
+    if peer.is_draining:
         return "it is not accepting requests (drained); `meshd resume` on that device undoes that"
     if peer.blocked:
         return "it is on the block list"

@@ -16,7 +16,7 @@ from meshd.inference.misses import NO_CHECKPOINT
 from meshd.inference.schedule import ID_BYTES, same_ids
 from meshd.status.documents import CacheMiss
 from meshd.status.prompts import MissReason
-from meshd.vocabulary import Hop, NodeStatus, Route
+from meshd.vocabulary import Hop, Route
 
 # The history keeps at most this many prompts.
 MAX_PROMPTS: Final = 64
@@ -42,7 +42,7 @@ class StateHolder(NamedTuple):
     def is_in(self, directory: Directory) -> bool:
         """Return whether the engine that prefilled the prompt is still running."""
         member = directory.stage(self.hop)
-        if member is None or member.state in (NodeStatus.DEAD, NodeStatus.LEFT):
+        if member is None or not member.is_present:
             return False
         offer = member.advert.offer
         return offer.layers is not None and (member.advert.epoch, offer.generation) == (self.epoch, self.hop.generation)

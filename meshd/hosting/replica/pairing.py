@@ -26,7 +26,7 @@ from meshd.inference.served import ServedModel
 from meshd.links.codec import Digest, Packed
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
-from meshd.vocabulary import LayerRange, NodeId, NodeStatus
+from meshd.vocabulary import LayerRange, NodeId
 
 POLL_S: Final = 1.0  # The engine's pairing status is polled at this interval.
 # A pairing request times out after this long. An engine can respond only between forward passes.
@@ -57,7 +57,7 @@ def partners(directory: Directory) -> list[tuple[Member, LayerRange]]:
     found = [
         (member, LayerRange(max(own.layers.start, held.start), min(own.layers.end, held.end)))
         for member in directory.holders(own.digest)
-        if member.node_id != directory.self_id and member.state is NodeStatus.ALIVE and not member.health.yielding
+        if member.node_id != directory.self_id and member.is_alive and not member.health.yielding
         if member.gateway is None  # The engines need a direct connection.
         if member.advert.offer.arith == own.arith and (held := member.advert.offer.layers) and held.overlaps(own.layers)
     ]

@@ -15,7 +15,7 @@ from meshd.directory import Directory, Member
 from meshd.hosting.hosted_model import HostedModel, NodeFacts
 from meshd.status.coverage import CoverageSegment, counts, covered, format_ranges, missing, segments
 from meshd.status.model import ModelState
-from meshd.vocabulary import LayerRange, ModelSpec, NodeId, NodeStatus
+from meshd.vocabulary import LayerRange, ModelSpec, NodeId
 
 # Advertised times per layer are raised to this minimum, because the synthetic test model may advertise zero.
 _MIN_LAYER_MS: Final = 0.05
@@ -149,8 +149,7 @@ def known_models(models: Sequence[HostedModel]) -> list[Hive]:
 
 def present_members(directory: Directory) -> list[Member]:
     """Return the members that are present, in a stable order."""
-    here = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
-    return [member for _, member in sorted(directory.members.items()) if member.state in here]
+    return [member for _, member in sorted(directory.members.items()) if member.is_present]
 
 
 def _here(directory: Directory) -> list[Member]:
@@ -164,8 +163,7 @@ def _has(member: Member, some_of: LayerRange) -> bool:
 
 
 def _stands_by(spare: Member, *, judged: bool) -> bool:
-    is_well = spare.state is NodeStatus.ALIVE and spare.incompatible is None and not spare.advert.draining
-    return is_well and spare.proven(judged=judged)
+    return spare.is_available and spare.proven(judged=judged)
 
 
 def _counts(member: Member, directory: Directory, facts: NodeFacts, *, judged: bool) -> bool:
@@ -178,4 +176,4 @@ def _counts(member: Member, directory: Directory, facts: NodeFacts, *, judged: b
         return False
     if member.node_id == directory.self_id:
         return facts.state == ModelState.READY
-    return member.state is NodeStatus.ALIVE and member.proven(judged=judged) and member.incompatible is None
+    return member.is_available and member.proven(judged=judged)

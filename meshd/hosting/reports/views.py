@@ -43,7 +43,7 @@ from meshd.status.documents import (
 from meshd.status.model import DRAINED, NO_REASON, HostFacts, ModelState, judge
 from meshd.status.remote import open_port
 from meshd.status.trial_obstacles import trial_obstacles
-from meshd.vocabulary import MB, Advert, Demand, Endpoint, ModelSpec, NodeId, NodeStatus, Offer
+from meshd.vocabulary import MB, Advert, Demand, Endpoint, ModelSpec, NodeId, Offer
 
 # A model's status shows this summary while its layers have not been assigned to nodes yet.
 _ASSIGNING_LAYERS_SUMMARY: Final = "loading: the devices are sharing its layers out"
@@ -141,7 +141,7 @@ def _coming(serving: Sequence[Member]) -> list[Arrival]:
     found = []
     for member in serving:
         advert = member.advert
-        if member.state is not NodeStatus.ALIVE or member.incompatible is not None:
+        if not member.is_available:
             continue
         if advert.offer.loading is not None:
             found.append(Arrival(advert.offer.loading.layers, overall(advert.offer.loading)))
@@ -152,7 +152,7 @@ def _coming(serving: Sequence[Member]) -> list[Arrival]:
 
 def _in_room(member: Member, directory: Directory, digest: str) -> bool:
     """Return whether a member is alive, and serves either this model or no model yet. It need not hold any layers."""
-    alive = member.state is NodeStatus.ALIVE or member.node_id == directory.self_id
+    alive = member.is_alive or member.node_id == directory.self_id
     return alive and member.advert.may_hold(digest)
 
 

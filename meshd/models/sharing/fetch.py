@@ -62,7 +62,7 @@ from meshd.models.storage.shard import (
 )
 from meshd.models.storage.store import LocalModel, ModelStore, StoredModel
 from meshd.status.coverage import missing
-from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId, NodeStatus, stored_name
+from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId, stored_name
 
 MAX_SOURCE_PEERS: Final = 4  # A fetch downloads from this many peers at once.
 # A peer has this long to reply when asked which files of a model it has.
@@ -303,7 +303,7 @@ class Fetcher:
         directory = self._roster.directory
         serving = holders(directory, digest)
         known = {member.node_id for member in serving}
-        alive = (each for each in directory.peers if each.state is NodeStatus.ALIVE and each.incompatible is None)
+        alive = (each for each in directory.peers if each.is_available)
         for members in (serving, [member for member in alive if member.node_id not in known]):
             suitable = [member for member in members if self._suits(member.node_id)]
             for at in range(0, len(suitable), 2 * MAX_SOURCE_PEERS):
@@ -536,9 +536,7 @@ def holders(directory: Directory, digest: str) -> list[Member]:
     found = [
         member
         for member in directory.focused(digest).peers
-        if digest == member.advert.offer.digest
-        and member.state in (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
-        and member.incompatible is None
+        if digest == member.advert.offer.digest and member.is_present and member.incompatible is None
     ]
     return sorted(
         found,

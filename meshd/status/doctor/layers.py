@@ -8,7 +8,7 @@ from meshd.status.coverage import absent, format_ranges
 from meshd.status.doctor.evidence import Documents, at, shell
 from meshd.status.documents import Finding, GoneReport, HiveDocument, PeerEntry
 from meshd.status.model import ModelState
-from meshd.vocabulary import LayerRange, NodeStatus, stored_name
+from meshd.vocabulary import LayerRange, stored_name
 
 
 def findings(documents: Documents) -> Iterator[Finding]:
@@ -141,7 +141,7 @@ def _drained(documents: Documents, ranges: Sequence[LayerRange]) -> list[PeerEnt
     return [
         peer
         for peer in documents.serving
-        if peer.state == NodeStatus.DRAINING and peer.layers and any(map(peer.layers.overlaps, ranges))
+        if peer.is_draining and peer.layers and any(map(peer.layers.overlaps, ranges))
     ]
 
 

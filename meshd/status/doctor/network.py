@@ -9,7 +9,6 @@ from typing import Final
 from meshd.status.doctor.evidence import Documents, Probe, at, shell
 from meshd.status.documents import Finding, PeerEntry
 from meshd.status.translator import is_unavailable
-from meshd.vocabulary import NodeStatus
 
 MAX_CLOCK_SKEW_S: Final = 60.0
 # Events about duplicate node identities are ignored after this long, because an ongoing conflict is logged every
@@ -188,7 +187,7 @@ def _reach(probe: Probe, peer: PeerEntry | None) -> Iterator[Finding]:
     """Yield findings from a connection test. A timeout suggests a firewall, and a refusal suggests a wrong address."""
     if peer is None or peer.beacon_only or not is_worth_probing(peer):
         return
-    if peer.state == NodeStatus.SUSPECT and "ok" not in (probe.http, probe.mesh):
+    if peer.is_suspect and "ok" not in (probe.http, probe.mesh):
         text = f"{probe.name} does not respond to its peers or to this device: it has failed or lost its network"
         remedy = "check that the device is switched on and connected; the room updates its state within seconds"
         command = shell("meshd", "wait", *at(peer))
