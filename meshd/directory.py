@@ -58,6 +58,7 @@ class Member:
     admission: str = ""  # This is the reason for the value of ``admitted``.
     last_heard_s: float | None = None  # This is the age of the last packet received directly from the node.
     rtt_ms: float | None = None
+    bytes_per_s: float | None = None  # This is the bandwidth from this node to the member, once it is measured.
     one_way: bool = False
     incompatible: str | None = None
     claim_ratio: float | None = None  # This is the measured speed divided by the advertised speed.
