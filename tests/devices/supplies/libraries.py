@@ -67,9 +67,18 @@ def _kernels(variants):
     return ("ggml-base", *(f"ggml-cpu-{variant}" for variant in variants))
 
 
-@cached
-def _compiled(folder, source, root, options, script, *steps):
-    """Each step has the compiler's flags and the parts that get them. Without a ``root``, the tools are this machine's."""
+def own_kernels():
+    """Return the parts that hold ggml and its best kernels for this CPU."""
+    flags = Path("/proc/cpuinfo").read_text().split()
+    *_, best = (variant for variant, flag in VARIANTS[platform.machine()].items() if flag in flags)
+    return _kernels([best])
+
+
+def compile_into(folder, source, root, options, script, *steps):
+    """Compile ``source`` into ``folder / "bin"``, reusing what is up to date there.
+
+    Each step has the compiler's flags and the parts that get them. Without a ``root``, the tools are this machine's.
+    """
     jobs = os.environ.get("CMAKE_BUILD_PARALLEL_LEVEL") or os.cpu_count()
 
     def tool(*command):
@@ -84,6 +93,11 @@ def _compiled(folder, source, root, options, script, *steps):
             print(f"== compiling llama.cpp's {part.removesuffix('/fast')}", file=sys.stderr)
             subprocess.run(tool("make", "-sC", folder, f"-j{jobs}", part), stdout=sys.stderr, check=True)
     shutil.copy(source / "LICENSE", folder / "bin")
+
+
+@cached
+def _compiled(folder, *recipe):
+    compile_into(folder, *recipe)
 
 
 @cached
@@ -114,9 +128,7 @@ def archive(target):
 
 def own_archive():
     """Return the path of an archive for this Linux and this processor, whose kernels are optimised like the official ones."""
-    flags = Path("/proc/cpuinfo").read_text().split()
-    *_, best = (variant for variant, flag in VARIANTS[platform.machine()].items() if flag in flags)
-    steps = (("-O3 -DNDEBUG", _kernels([best])), ("-O2 -DNDEBUG", (*LLAMA, *MTMD)))
+    steps = (("-O3 -DNDEBUG", own_kernels()), ("-O2 -DNDEBUG", (*LLAMA, *MTMD)))
     return _built(None, ("-DLLAMA_BUILD_MTMD=ON",), steps)
 
 

@@ -1,0 +1,105 @@
+"""Builds of llama.cpp other than the pin: the pinned source with patches that imitate later releases, and two real ones."""
+
+import re
+import shutil
+from typing import NamedTuple
+
+from tests.devices.supplies import conda
+from tests.devices.supplies.cache import cached, llama_source, run
+from tests.devices.supplies.libraries import LLAMA, OPTIONS, PRECOMPILE, compile_into, own_kernels
+
+
+class Patch(NamedTuple):
+    """A regular expression, and what replaces each of its matches in a source file."""
+
+    file: str
+    pattern: str
+    replacement: str
+
+
+NEW_NAMES = {"smollm3": "novel", "deepseek4": "novel-sparse"}
+MINOR_RELEASE = (
+    Patch("CMakeLists.txt", r"(set\(LLAMA_VERSION_MINOR) \d+", r"\1 1"),
+    Patch("ggml/include/ggml.h", r" GGML_OP_SQR,", r" GGML_OP_NOVEL,\g<0>"),
+    Patch("ggml/src/ggml.c", r' "(SQR|x\^2)",', r' "NOVEL",\g<0>'),
+    Patch("ggml/src/ggml.c", r"GGML_OP_COUNT == ", r"\g<0>1 + "),
+    Patch("src/llama-model.h", r"\nstruct llama_model \{", r"\g<0> std::vector<int> novel = {1, 2, 3};"),
+)
+# Each of these is applied on top of `MINOR_RELEASE`.
+CHANGES = {
+    "minor": (),
+    "architecture": tuple(Patch("src/llama-arch.cpp", f'"{old}"', f'"{new}"') for old, new in NEW_NAMES.items()),
+    # The layers are saved in reverse order. All sizes stay the same, so the pin would load such a state without an error.
+    "state": (
+        Patch(
+            "src/llama-kv-cache.cpp",
+            r"llama_kv_cache::state_(write|read)_data\(.*\{",
+            r"\g<0> const decltype(this->layers) layers(this->layers.rbegin(), this->layers.rend());",
+        ),
+    ),
+    # Only a parameter of one operator differs, by too little to fail a qspec.
+    "graph": (Patch("src/models/llama.cpp", r"1\.0f/sqrtf", "1.0001f/sqrtf"),),
+    "crash": (
+        Patch("src/llama.cpp", r"\Z", "__attribute__((constructor)) static void crash() { *(volatile int *) 0 = 0; }"),
+    ),
+    "major": (
+        Patch("CMakeLists.txt", r"(set\(LLAMA_VERSION_MAJOR) \d+", r"\1 2"),
+        Patch("CMakeLists.txt", r"(set\(LLAMA_VERSION_MINOR) \d+", r"\1 0"),
+    ),
+    # The struct keeps its size, and its later fields move.
+    "tensor": (
+        Patch("ggml/include/ggml.h", r"char padding\[8\];", ""),
+        Patch("ggml/include/ggml.h", r"struct ggml_tensor \* view_src;", r"char padding[8]; \g<0>"),
+    ),
+}
+
+
+def _apply(source, patches):
+    for file, pattern, replacement in patches:
+        text, count = re.subn(pattern, replacement, (source / file).read_text())
+        assert count, f"{file} no longer contains {pattern}"
+        (source / file).write_text(text)
+
+
+@cached
+def _patched(folder, pinned, common, changes, kernels):
+    """All variants share one build tree, so each compiles only the files that its patches affect."""
+    source = shutil.copytree(pinned, folder / "source")
+    build = folder / "build"
+    build.mkdir()
+    _apply(source, common)
+    for name, patches in changes.items():
+        originals = {source / patch.file: (source / patch.file).read_text() for patch in patches}
+        _apply(source, patches)
+        compile_into(build, source, None, OPTIONS, PRECOMPILE, ("-O0 -DNDEBUG", (*kernels, *LLAMA)))
+        (build / "bin").rename(folder / name)
+        for file, text in originals.items():
+            file.write_text(text)
+    shutil.rmtree(source)
+    shutil.rmtree(build)
+
+
+def patched(name):
+    """Return the folder with the libraries of one of `CHANGES`. They are not optimised, and lack libmtmd."""
+    return _patched(llama_source(), MINOR_RELEASE, CHANGES, own_kernels()) / name
+
+
+@cached
+def _conda_llama(folder, package):
+    conda.create(folder / "prefix", "linux-64", package)
+
+
+def from_conda():
+    """Return the prefix of conda-forge's llama.cpp b9222."""
+    return _conda_llama("llama.cpp=9222=cpu*") / "prefix"
+
+
+@cached
+def _npm_llama(folder, package):
+    run("npm", "pack", "--ignore-scripts", package, cwd=folder)
+    run("tar", "--no-same-owner", "-xzf", next(folder.glob("*.tgz")), cwd=folder)
+
+
+def from_npm():
+    """Return the folder of node-llama-cpp's build of llama.cpp 0.9.0."""
+    return _npm_llama("@node-llama-cpp/linux-x64@3.22.3") / "package" / "bins" / "linux-x64"
