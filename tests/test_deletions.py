@@ -44,7 +44,7 @@ REASONS = {
     "an environment that meshd has made, its link, or a package in it": """
         fleet.device.environments:4 fleet.device.unpack install.bootstrap:5 install.engines:4 install.failed_trials:1
         install.llama:3 install.overlay:1 install.removal:4 install.upgrade.builds:1 install.upgrade.service:1
-        install.upgrade.trial:1""",
+        install.upgrade.trial:1 install.chosen_llama:2""",
     "a boot or system file that meshd wrote, by its exact name": """
         fleet.preparations:2 install.services.launchd:2 install.services.script:1 install.services.systemd:1
         install.services.task_scheduler:2""",

@@ -43,6 +43,13 @@ def install(
             "--restart/--no-restart", envvar=RESTART_VARIABLE, show_envvar=False, help="Restart this device's node."
         ),
     ] = True,
+    llama: Annotated[
+        str | None,
+        typer.Option(
+            metavar="RELEASE|FOLDER|pinned",
+            help="Use another llama.cpp: an official release such as v1.1.0 or b12700, or the build in a folder.",
+        ),
+    ] = None,
 ) -> None:
     """Install an engine, and restart this device's node if it runs.
 
@@ -52,12 +59,16 @@ def install(
     choice = None if engine is None else _SYNONYMS.get(engine.lower(), engine.lower())
     if choice not in (*ENGINE_CHOICES, None):
         raise UsageError(f"{engine!r} is not one of {', '.join(ENGINE_CHOICES)}; to download a model, use `meshd pull`")
+    if llama is not None:
+        _check_llama(llama, choice)
     make_state_dir(state)
     # --insecure-lan is safe here, because this only reads the settings and opens no port.
-    added = add_engine(choice, background.settings(state_dir(state), ["--insecure-lan"]))
+    added = add_engine(choice, background.settings(state_dir(state), ["--insecure-lan"]), llama)
     if added.how and restarts and (node := background.find(state_dir(state))):
         with node.client() as client:
             restart(client, anew=True)  # The installer may have created a new Python environment.
+    elif llama:
+        typer.echo("a node that is already running switches to this llama.cpp with `meshd restart`", err=True)
     if added.engine == "gguf":
         typer.echo(f"gguf is installed: llama.cpp {added.how or 'was here already'}")
     else:
@@ -68,20 +79,36 @@ def install(
             )
 
 
+def _check_llama(given: str, engine: str | None) -> None:
+    """Raise UsageError unless ``given`` is a valid value of ``--llama``."""
+    from meshd.install.llama_choice import PINNED
+    from meshd.install.release_hashes import is_release
+
+    if engine not in ("gguf", None):
+        raise UsageError(f"--llama goes with gguf, not with {engine}")
+    is_folder = os.path.isdir(os.path.expanduser(given))  # noqa: PTH111, PTH112 - Unlike pathlib, os.path never raises here.
+    if not (given == PINNED.name or is_release(given) or is_folder):
+        raise UsageError(f"--llama: {given!r} is not a release (such as v1.1.0 or b12700), a folder, or `pinned`")
+
+
 def make_state_dir(given: Path | None = None) -> None:
     """Create the state folder, so that `meshd.toml` can be added before the first start. The installer also calls this."""
     with suppress(OSError):  # The node reports an unusable folder when it starts.
         state_dir(given).mkdir(mode=0o700, parents=True, exist_ok=True)
 
 
-def add_engine(choice: str | None, settings: Config) -> InstalledEngine:
+def add_engine(choice: str | None, settings: Config, llama: str | None = None) -> InstalledEngine:
     """Install an engine, with progress on stderr. Raises LocalError."""
     from meshd.inference.engines import forget_installed
     from meshd.install.engines import LlamaSources, install_engine
+    from meshd.install.upgrade import consent
 
     sources = LlamaSources.of(settings, os.environ.get(OFFER_VARIABLE))
+    # An invite does not prove that its node is one of those in `upgrades_from`.
+    allows_upgrades = consent.is_given(settings) and not settings.upgrades_from
+    sources = replace(sources, neighbours=_peer_urls(settings.state), allows_upgrades=allows_upgrades)
     with reported():
-        added = install_engine(choice, replace(sources, neighbours=_peer_urls(settings.state)))
+        added = install_engine(choice, sources, llama)
     forget_installed()
     return added
 

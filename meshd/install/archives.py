@@ -18,12 +18,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, Any, Final
 
-from meshd.inference.llama_engine.location import RELEASE, blocked_by_windows
+from meshd.inference.llama_engine.location import LOAD_ORDER_FILE, RELEASE, blocked_by_windows
 from meshd.install import prerequisites
 from meshd.install.bootstrap import InstallFailed, architecture
 from meshd.install.shell import CommandResult
 
-RELEASE_URL: Final = f"https://github.com/ggml-org/llama.cpp/releases/download/{RELEASE}"
+RELEASE_URL: Final = "https://github.com/ggml-org/llama.cpp/releases/download/{tag}"
 # The Linux builds of llama.cpp need this OpenMP runtime library.
 OPENMP: Final = "libgomp.so.1"
 ORIGIN_FILE: Final = "origin.json"  # This file records which `Archive` a folder was unpacked from.
@@ -35,22 +35,26 @@ TRIAL_LOAD_S: Final = 900.0
 _UNPACKED_FILES: Final = re.compile(
     r"(?!.*(-impl|-common))(\w[\w.+-]*\.(so(\.\d+)*|dylib|dll|metal|metallib)|LICENSE[\w.-]*)"
 )
+# These x86 CPU flags name instruction sets that a compiler may use. The other flags describe CPU bugs and
+# virtualisation.
+_INSTRUCTIONS: Final = re.compile(r"s?sse|pni|avx|amx|apx|fma|f16c|bmi|abm|popcnt|movbe|adx|gfni|vaes|vpclmul|xop|tbm")
 
 
 @dataclass(frozen=True, slots=True)
 class Download:
     """A file to download, with its expected hash.
 
-    If ``url`` is empty, the file is fetched by ``name`` from the official release or from a mirror.
+    If ``url`` is empty, the file is fetched by ``name`` from the official ``release`` or from a mirror.
     """
 
     name: str
     sha256: str
     url: str = ""
+    release: str = RELEASE
 
     def place(self, mirror: str | None) -> str:
         """Return the URL or path from which the file is fetched."""
-        return self.url or f"{(mirror or RELEASE_URL).rstrip('/')}/{self.name}"
+        return self.url or f"{(mirror or RELEASE_URL.format(tag=self.release)).rstrip('/')}/{self.name}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,10 +123,14 @@ class TrialFailed(InstallFailed):
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """The result of a successful test load of llama.cpp: the number of working GPUs, and why the others fail."""
+    """The result of a successful test load of llama.cpp: the number of working GPUs, and why the others fail.
+
+    ``lost`` describes each feature that meshd cannot offer with this library.
+    """
 
     gpus: int
     faults: tuple[str, ...] = ()
+    lost: tuple[str, ...] = ()
 
     def require_gpu(self) -> None:
         """Raise TrialFailed if no GPU passed the test."""
@@ -216,6 +224,11 @@ ARCHIVES: Final = {
 }
 
 
+def all_files() -> list[Download]:
+    """Return the files of the pinned release for all platforms."""
+    return [file for choices in ARCHIVES.values() for archive in choices for file in archive.files]
+
+
 def suitable(machine: Platform, own: str | None = None) -> list[Archive]:
     """Return the archives to try, in order of preference.
 
@@ -245,6 +258,13 @@ def this_platform(dev: Path = Path("/dev")) -> Platform:
     return machine
 
 
+def cpu_features(cpuinfo: Path = Path("/proc/cpuinfo")) -> set[str]:
+    """Return the CPU's instruction sets, or an empty set if the OS does not list them."""
+    text = cpuinfo.read_text(encoding="utf-8", errors="replace") if cpuinfo.exists() else ""
+    arm, x86 = (" ".join(re.findall(rf"(?m)^{key}\s*:(.*)", text)).split() for key in ("Features", "flags"))
+    return {*arm, *filter(_INSTRUCTIONS.match, x86)} - {"evtstrm", "cpuid"}
+
+
 def _drivers(system: str, dev: Path) -> tuple[str, ...]:
     if system == "Linux":
         cuda = prerequisites.has_nvidia(dev)
@@ -261,7 +281,9 @@ def _drivers(system: str, dev: Path) -> tuple[str, ...]:
 def read_trial(done: CommandResult, folder: Path) -> Trial:
     """Parse the output of a test load of the library in ``folder``. Raises TrialFailed."""
     if done.code == 0 and (found := re.search(r"^gpus=(\d+)", done.text, re.MULTILINE)):
-        return Trial(int(found[1]), tuple(re.findall(r"^fault=(.*)", done.text, re.MULTILINE)))
+        faults = re.findall(r"^fault=(.*)", done.text, re.MULTILINE)
+        lost = re.findall(r"^lost=(.*)", done.text, re.MULTILINE)
+        return Trial(int(found[1]), tuple(faults), tuple(lost))
     cause = f"it crashes with signal {-done.code}" if done.code < 0 else done.last_line
     cause = cause.replace(f"{folder}{os.sep}", "").removeprefix("OSError: ")
     lack = blocked_by_windows(cause) or prerequisites.lacking_visual_cpp(folder)
@@ -276,7 +298,7 @@ def unpack(archive: Path, folder: Path) -> None:
     try:
         for path, content in _members(archive):
             name = path.rpartition("/")[2]
-            if not _UNPACKED_FILES.fullmatch(name):
+            if name != LOAD_ORDER_FILE and not _UNPACKED_FILES.fullmatch(name):
                 continue
             (folder / name).unlink(missing_ok=True)
             if not isinstance(content, str):

@@ -65,6 +65,7 @@ OFFER_PATH: Final = "/llama"  # An inviting node serves its llama.cpp build at t
 
 # This file enables bytecode caching, and is written into every virtual environment that meshd creates.
 _BYTECODE_FILE: Final = "meshd-bytecode.pth"
+_CHOSEN_LLAMA: Final = "meshd_engines/chosen"  # This folder of site-packages is `location.CHOSEN`.
 # The installer reads at most this many bytes of a file that it downloads itself.
 _MAX_DOWNLOAD: Final = 1 << 25
 _WINDOWS: Final = os.name == "nt"
@@ -725,20 +726,29 @@ def _command_lines_of_a_mac() -> str | None:
     return listed if all("__PYVENV_LAUNCHER__=" in line for line in ours) else None
 
 
+def _hard_link(old: str, new: str) -> None:
+    try:
+        os.link(old, new)
+    except (OSError, AttributeError):  # Android has no hard links.
+        shutil.copy2(old, new)
+
+
 def share_packages(source: Path, place: Path) -> None:
     """Hard-link every package but meshd into a new environment. That takes no space and keeps their bytecode."""
-
-    def link(old: str, new: str) -> None:
-        try:
-            os.link(old, new)
-        except (OSError, AttributeError):  # Android has no hard links.
-            shutil.copy2(old, new)
-
     for site in sites(source):
         # The folder is missing if the two Python versions differ.
         if (own := place / site.relative_to(source)).exists():
             ours = shutil.ignore_patterns("meshd", "meshd-*")
-            shutil.copytree(site, own, symlinks=True, ignore=ours, copy_function=link, dirs_exist_ok=True)
+            shutil.copytree(site, own, symlinks=True, ignore=ours, copy_function=_hard_link, dirs_exist_ok=True)
+
+
+def share_chosen_llama(source: Path, place: Path) -> bool:
+    """Hard-link the llama.cpp that was chosen with ``--llama`` into a new environment. Return whether that was needed."""
+    old = [site / _CHOSEN_LLAMA for site in sites(source) if (site / _CHOSEN_LLAMA).exists()]
+    new = [site / _CHOSEN_LLAMA for site in sites(place) if not (site / _CHOSEN_LLAMA).exists()]
+    if old and new:
+        shutil.copytree(old[0], new[0], symlinks=True, copy_function=_hard_link)
+    return bool(old and new)
 
 
 def keep_bytecode(folder: Path) -> None:
@@ -833,6 +843,7 @@ def install(source: str) -> Path:
                 share_packages(link, place)
         elif link.exists():
             note(f"{link} is incomplete; recreating it")
+        share_chosen_llama(link, place)
         ensure_pip(program_in(place, "python"))
         _compile_kernels(program_in(place, "python"), source)
         pip_install(program_in(place, "python"), f"meshd in {link}", [source], **direct)

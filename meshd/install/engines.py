@@ -24,7 +24,7 @@ from meshd import system
 from meshd.config import Config
 from meshd.inference.engines import ENGINES, forget_installed
 from meshd.inference.llama_engine import location
-from meshd.install import archives, failed_trials, llama, offer, wheel
+from meshd.install import archives, chosen_llama, failed_trials, llama, offer, wheel
 from meshd.install.archives import Archive, Download, TrialFailed
 from meshd.install.bootstrap import (
     NO_AUTO_INSTALL_FILE,
@@ -39,6 +39,8 @@ from meshd.install.bootstrap import (
     output_of,
     pip_install,
 )
+from meshd.install.downloads import Downloads
+from meshd.install.llama_choice import PINNED, LlamaChoice
 from meshd.install.release_hashes import with_hashes
 from meshd.system.state_folder import holder_of
 
@@ -54,6 +56,7 @@ class LlamaSources:
 
     ``mirror`` and ``archive`` are user settings (see `Config`). ``offer`` is the URL of an inviting node's build. If
     ``gpu`` is false, GPU archives are skipped. ``neighbours`` lists the URLs of peers to try first.
+    ``allows_upgrades`` is the owner's consent, without which the inviting node may supply only the pinned release.
     """
 
     mirror: str | None = None
@@ -61,14 +64,17 @@ class LlamaSources:
     offer: str | None = None
     gpu: bool = True
     neighbours: tuple[str, ...] = ()
+    allows_upgrades: bool = False
 
     @classmethod
     def of(cls, settings: Config, offer: str | None = None) -> LlamaSources:
         return cls(settings.llama_mirror, settings.llama_archive, offer, gpu=settings.device != "cpu")
 
-    def candidates(self) -> list[Archive]:
+    def candidates(self, chosen: LlamaChoice = PINNED) -> list[Archive]:
         """Return the prebuilt llama.cpp archives for this device, in order of preference. This call blocks."""
-        return [each for each in archives.suitable(archives.this_platform(), self.archive) if self.gpu or not each.gpu]
+        machine = archives.this_platform()
+        suitable = archives.suitable(machine, self.archive) if chosen == PINNED else chosen.suitable(machine)
+        return [each for each in suitable if self.gpu or not each.gpu]
 
 
 def known_obstacle(archive: Archive) -> str:
@@ -112,8 +118,11 @@ def _alone() -> Iterator[None]:
         yield
 
 
-def install_engine(choice: str | None, sources: LlamaSources) -> InstalledEngine:
-    """Install one of `bootstrap.ENGINE_CHOICES`. None means llama.cpp, with torch as the last resort."""
+def install_engine(choice: str | None, sources: LlamaSources, library: str | None = None) -> InstalledEngine:
+    """Install one of `bootstrap.ENGINE_CHOICES`. None means llama.cpp, with torch as the last resort.
+
+    ``library`` is the value of ``--llama``. Without it, an earlier choice of a llama.cpp stays.
+    """
     if is_under_rosetta():
         note(
             "this Python runs under Rosetta, so its engine is slow and has no GPU; meshd's installer takes one for Apple silicon"
@@ -121,7 +130,14 @@ def install_engine(choice: str | None, sources: LlamaSources) -> InstalledEngine
     try:
         with _alone():
             ensure_pip(_PYTHON)
-            added = _first_that_works(_install_methods(choice, _with_kept_offer(sources)))
+            sources = _with_kept_offer(sources)
+            former = location.chosen_folder()
+            try:
+                added = (
+                    _switch_llama(library, sources) if library else _first_that_works(_install_methods(choice, sources))
+                )
+            finally:
+                chosen_llama.tidy(former)
             (location.engines_folder() / NO_AUTO_INSTALL_FILE).unlink(missing_ok=True)
             if added.engine == "gguf":
                 llama.tidy()
@@ -156,14 +172,39 @@ class _InstallMethod:
 
 
 def _install_methods(choice: str | None, sources: LlamaSources) -> list[_InstallMethod]:
+    if choice in ("torch", "torch-pypi"):
+        return [_InstallMethod("torch", "no torch", partial(_torch, pypi=choice == "torch-pypi"))]
+    chosen = PINNED if os.environ.get("LLAMA_CPP_LIB_PATH") else chosen_llama.current()
+    if chosen is None:
+        return [*_invited_methods(sources), *_pinned_methods(choice, sources)]
+    if chosen == PINNED:
+        return _pinned_methods(choice, sources)
+    note(f"keeping llama.cpp {chosen.name}; `meshd install gguf --llama pinned` returns to {location.RELEASE}")
+    return [_InstallMethod("llama", f"llama.cpp {chosen.name} does not work", partial(_chosen_llama, chosen, sources))]
+
+
+def _pinned_methods(choice: str | None, sources: LlamaSources) -> list[_InstallMethod]:
     ready = _InstallMethod("llama", "no prebuilt llama.cpp", partial(_prebuilt_llama, sources))
     source = _InstallMethod("llama", "llama.cpp cannot be compiled", _compiled_llama)
-    torch = _InstallMethod("torch", "no torch", partial(_torch, pypi=choice == "torch-pypi"))
-    if choice in ("torch", "torch-pypi"):
-        return [torch]
+    torch = _InstallMethod("torch", "no torch", partial(_torch, pypi=False))
     if os.environ.get("CMAKE_ARGS") and choice != "auto":  # CMake options require a build from source.
         return [source]
     return {"gguf": [ready, source], "auto": [ready, torch, source], None: [ready, source, torch]}[choice]
+
+
+def _invited_methods(sources: LlamaSources) -> list[_InstallMethod]:
+    """Return the method that installs the llama.cpp which the inviting node chose, if it chose one."""
+    try:
+        offered = _LibraryInstaller(sources, llama.downloads()).read_offer() if sources.offer else None
+    except InstallFailed:  # The attempt to fetch that node's pinned library reports this.
+        return []
+    if offered is None or offered.choice is None:
+        return []
+    lack = f"the inviting node's llama.cpp {offered.choice.name} is not taken"
+    if not sources.allows_upgrades:
+        note(f"{lack}, because this device does not allow upgrades; `meshd install gguf --llama` installs another")
+        return []
+    return [_InstallMethod("llama", lack, partial(_chosen_llama, offered.choice, sources, offered))]
 
 
 def _first_that_works(ways: list[_InstallMethod]) -> InstalledEngine:
@@ -224,6 +265,52 @@ def requirements(extra: str) -> list[str]:
 # --- llama.cpp --------------------------------------------------------------------------------------------------------
 
 
+def _switch_llama(given: str, sources: LlamaSources) -> InstalledEngine:
+    """Install the llama.cpp that a value of ``--llama`` names, and record the choice."""
+    if os.environ.get("LLAMA_CPP_LIB_PATH"):
+        raise InstallFailed("LLAMA_CPP_LIB_PATH takes precedence over --llama; unset it first")
+    chosen = chosen_llama.resolve(given)
+    if chosen == PINNED:
+        _first_that_works(_pinned_methods("gguf", sources))
+        chosen_llama.record(PINNED, None)
+        return InstalledEngine("gguf", f"{location.RELEASE}, the pinned release")
+    lack = f"llama.cpp {chosen.name} is refused, and nothing has changed"
+    added = _first_that_works([_InstallMethod("llama", lack, partial(_chosen_llama, chosen, sources))])
+    if not added.how:  # A repeated choice is recorded too, because the node's overlay may hold another.
+        chosen_llama.record(chosen, location.chosen_folder())
+    return InstalledEngine("gguf", added.how or chosen.name)
+
+
+def _add_reference(sources: LlamaSources) -> None:
+    """Install the pinned llama.cpp beside a chosen one. Engines compare the two to find the models that they compute alike."""
+    if location.pinned_folder() is not None:
+        return
+    try:
+        _prebuilt_llama(replace(sources, gpu=False))
+    except InstallFailed as failed:
+        note(
+            f"warning: without the pinned llama.cpp to compare with, failover is exact only among equal libraries: {failed}"
+        )
+
+
+def _chosen_llama(
+    chosen: LlamaChoice, sources: LlamaSources, offered: offer.LlamaOffer | None = None
+) -> InstalledEngine:
+    """Install the best archive of a chosen llama.cpp, unless it is installed and works."""
+    gpus = _working_gpus(location.chosen_folder()) if chosen == chosen_llama.current() else None
+    wanted = sources.candidates(chosen)
+    if gpus is not None:
+        wanted = [each for each in wanted if each.gpu and not gpus]
+    elif misfit := chosen.misfit(archives.this_platform(), archives.cpu_features()):
+        raise InstallFailed(misfit)
+    supply = _LibraryInstaller(sources, chosen_llama.downloads())
+    how, reasons = _first_library([(each.name, partial(supply.chosen, chosen, each, offered)) for each in wanted])
+    if not how and gpus is None:
+        raise InstallFailed("; ".join(reasons).removeprefix(f"{chosen.name}: "))
+    _add_reference(sources)
+    return _report_skipped(reasons, InstalledEngine("gguf", how))
+
+
 def _compiled_llama() -> InstalledEngine:
     llama.install_from_source()
     return InstalledEngine("gguf", "compiled on this device")
@@ -236,30 +323,38 @@ def _prebuilt_llama(sources: LlamaSources) -> InstalledEngine:
     """
     if named := os.environ.get("LLAMA_CPP_LIB_PATH"):
         return InstalledEngine("gguf", f"from {named}" if llama.install_for(Path(named)) else "")
-    gpus, wanted, reasons = _working_gpus(), sources.candidates(), []
+    gpus = _working_gpus(location.pinned_folder())
+    wanted = sources.candidates()
     if gpus is not None and sources.archive:
         here = llama.unpacked()
         wanted = [each for each in wanted if here is None or each.files[0].sha256 != here.files[0].sha256]
     elif gpus is not None:
         wanted = [each for each in wanted if each.gpu and not gpus]
-    supply = _LibraryInstaller(sources)
+    supply = _LibraryInstaller(sources, llama.downloads())
     attempts: list[tuple[str, Callable[[], str]]] = [(each.name, partial(supply.archive, each)) for each in wanted]
     if sources.offer and gpus is None:
         better = sum(bool(each.gpu or sources.archive) for each in wanted)
         attempts.insert(better, ("the inviting node's library", supply.offered))
-    for name, attempt in attempts:
-        try:
-            how = attempt()
-        except llama.DependencyMissing:
-            raise
-        except InstallFailed as failed:
-            reasons.append(f"{name}: {failed}")
-        else:
-            return _report_skipped(reasons, InstalledEngine("gguf", how))
+    how, reasons = _first_library(attempts)
+    if how:
+        return _report_skipped(reasons, InstalledEngine("gguf", how))
     if gpus is not None and not (sources.archive and reasons):
         return _report_skipped(reasons, InstalledEngine("gguf", ""))
     machine = archives.this_platform()
     raise InstallFailed("; ".join(reasons) or f"its developers publish none for {machine.system} on {machine.arch}")
+
+
+def _first_library(attempts: list[tuple[str, Callable[[], str]]]) -> tuple[str, list[str]]:
+    """Try the named libraries in turn. Return the origin of the one that works, or "", and why the others failed."""
+    reasons: list[str] = []
+    for name, attempt in attempts:
+        try:
+            return attempt(), reasons
+        except llama.DependencyMissing:
+            raise
+        except InstallFailed as failed:
+            reasons.append(f"{name}: {failed}")
+    return "", reasons
 
 
 def _report_skipped(reasons: list[str], added: InstalledEngine) -> InstalledEngine:
@@ -268,9 +363,8 @@ def _report_skipped(reasons: list[str], added: InstalledEngine) -> InstalledEngi
     return added
 
 
-def _working_gpus() -> int | None:
-    """Return how many GPUs work with the installed llama.cpp, or None if no working library is installed."""
-    folder = location.library_folder()
+def _working_gpus(folder: Path | None) -> int | None:
+    """Return how many GPUs work with the llama.cpp in ``folder``, or None if that is no working library."""
     if folder is None or not llama.has_bindings():
         return None
     try:
@@ -280,29 +374,67 @@ def _working_gpus() -> int | None:
         return None
     for fault in trial.faults:
         note(f"with the installed llama.cpp, {fault}")
+    llama.report_losses(trial)
     return trial.gpus
 
 
-class _LibraryInstaller:
-    """Downloads and installs prebuilt llama.cpp libraries. Each public method returns where the library came from."""
+@contextlib.contextmanager
+def _unless_known_to_fail(archive: Archive) -> Iterator[None]:
+    """Refuse an archive that cannot work here, and remember a failed test load."""
+    if obstacle := known_obstacle(archive):
+        raise InstallFailed(obstacle)
+    try:
+        yield
+    except TrialFailed as failed:
+        failed_trials.remember(archive, str(failed))
+        raise
 
-    def __init__(self, sources: LlamaSources) -> None:
-        self._sources, self._downloads = sources, llama.downloads()
+
+class _LibraryInstaller:
+    """Downloads prebuilt llama.cpp libraries into ``downloads``, and installs them."""
+
+    def __init__(self, sources: LlamaSources, downloads: Downloads) -> None:
+        self._sources = sources
+        self._downloads = downloads
 
     def archive(self, archive: Archive) -> str:
-        if obstacle := known_obstacle(archive):
-            raise InstallFailed(obstacle)
-        note(f"fetching {archive.name}")
-        hashed = with_hashes(archive)
-        for file in hashed.files:
-            self._download_from_peers(file.sha256)
-            self._downloads.fetch(file.place(self._sources.mirror), file.sha256)
-        try:
+        """Install an archive of the pinned release, and return where it came from."""
+        with _unless_known_to_fail(archive):
+            note(f"fetching {archive.name}")
+            hashed = with_hashes(archive)
+            for file in hashed.files:
+                self._download_from_peers(file.sha256)
+                self._downloads.fetch(file.place(self._sources.mirror), file.sha256)
             llama.install_archive(hashed)
-        except TrialFailed as failed:
-            failed_trials.remember(archive, str(failed))
-            raise
         return f"from {archive.name}"
+
+    def chosen(self, chosen: LlamaChoice, archive: Archive, offered: offer.LlamaOffer | None) -> str:
+        """Install an archive of a chosen llama.cpp, and return where it came from."""
+        if not archive.is_pinned:
+            raise InstallFailed("the release has no such archive with a published hash")
+        with _unless_known_to_fail(archive), llama.scratch() as place:
+            for file in archive.files:
+                self._download_chosen(chosen, file)
+            bindings = openmp = None
+            # A wheel for certain CPU features holds a compiled library besides the bindings.
+            if offered and offered.version == llama.VERSION and not offered.features:
+                with contextlib.suppress(InstallFailed):  # The package index has both too.
+                    bindings, openmp = self._offered_dependencies(offered, place)
+            chosen_llama.install(chosen, archive, bindings=bindings, openmp=openmp)
+        return chosen.name if chosen.target else f"from {archive.name}"
+
+    def _download_chosen(self, chosen: LlamaChoice, file: Download) -> None:
+        if self._downloads.find(file.sha256):
+            return
+        note(f"fetching {file.name}")
+        if self._sources.offer:
+            with contextlib.suppress(InstallFailed):  # The inviting node has only its own platform's archive.
+                self._from_inviter(file.sha256)
+        self._download_from_peers(file.sha256)
+        if chosen.target is None:
+            self._downloads.fetch(file.place(self._sources.mirror), file.sha256)
+        elif not self._downloads.find(file.sha256):
+            raise InstallFailed("neither this device nor a peer has its files; name its folder with --llama again")
 
     def _download_from_peers(self, sha256: str) -> None:
         """Try to download the file with this hash from a peer into the cache."""
@@ -311,28 +443,36 @@ class _LibraryInstaller:
                 self._downloads.fetch(f"{url}{OFFER_PATH}?sha256={sha256}", sha256, proxy=False)
                 return
 
-    def offered(self) -> str:
-        address, _, sha256 = str(self._sources.offer).rpartition("=")
+    def _from_inviter(self, sha256: str) -> Path:
+        address = str(self._sources.offer).rpartition("=")[0]
         # The certificate hash (pin) in this URL can be trusted, because the installer built the URL from the invite
         # that the user pasted. No other download URL may supply a pin.
         pin = dict(parse_qsl(urlsplit(address).query)).get("pin")
+        return self._downloads.fetch(f"{address}={sha256}", sha256, proxy=False, pin=pin)
 
-        def fetch(sha256: str) -> Path:
-            return self._downloads.fetch(f"{address}={sha256}", sha256, proxy=False, pin=pin)
+    def read_offer(self) -> offer.LlamaOffer:
+        """Download the description of the inviting node's llama.cpp."""
+        return offer.read_untrusted(self._from_inviter(str(self._sources.offer).rpartition("=")[2]).read_bytes())
 
-        offered, machine = offer.read_untrusted(fetch(sha256).read_bytes()), archives.this_platform()
-        if misfit := offered.misfit(machine, offer.cpu_features()):
+    def _offered_dependencies(self, offered: offer.LlamaOffer, place: Path) -> tuple[Path, Path | None]:
+        """Download the inviting node's wheel of the bindings and its OpenMP runtime."""
+        bindings = shutil.copy(self._from_inviter(offered.wheel), place / wheel.file_name(llama.PACKAGE, llama.VERSION))
+        return Path(bindings), self._from_inviter(offered.openmp) if offered.openmp else None
+
+    def offered(self) -> str:
+        """Install the inviting node's build of the pinned release, and return where it came from."""
+        offered = self.read_offer()
+        if misfit := offered.misfit(archives.this_platform(), archives.cpu_features()):
             raise InstallFailed(misfit)
         if offered.version != llama.VERSION:
             raise InstallFailed(f"its bindings are {offered.version}, and this meshd needs {llama.VERSION}")
         note("fetching llama.cpp from the inviting node")
-        openmp = fetch(offered.openmp) if offered.openmp else None
         with llama.scratch() as place:
-            bindings = Path(shutil.copy(fetch(offered.wheel), place / wheel.file_name(llama.PACKAGE, llama.VERSION)))
+            bindings, openmp = self._offered_dependencies(offered, place)
             if not offered.archive:
                 llama.install_compiled(bindings, openmp=openmp)
                 return "as the inviting node compiled it"
-            files = tuple(Download(offered.archive_name, fetch(each).name) for each in offered.archive)
+            files = tuple(Download(offered.archive_name, self._from_inviter(each).name) for each in offered.archive)
             llama.install_archive(Archive(files), bindings=bindings, openmp=openmp)
         return f"from {offered.archive_name}, by the inviting node"
 

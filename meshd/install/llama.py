@@ -49,9 +49,14 @@ def downloads() -> Downloads:
 
 
 def unpacked() -> Archive | None:
-    """Return the llama.cpp archive that is unpacked on this device, if any."""
+    """Return the archive of the pinned llama.cpp that is unpacked on this device, if any."""
+    return origin_of(location.unpacked_folder())
+
+
+def origin_of(folder: Path) -> Archive | None:
+    """Return the archive from which a folder was unpacked, if any."""
     try:
-        origin = json.loads((location.unpacked_folder() / ORIGIN_FILE).read_bytes())
+        origin = json.loads((folder / ORIGIN_FILE).read_bytes())
         return Archive(tuple(Download(**file) for file in origin["files"]), origin["gpu"])
     except (OSError, ValueError, TypeError, KeyError):
         return None
@@ -77,24 +82,38 @@ def scratch() -> Iterator[Path]:
 
 
 def install_archive(archive: Archive, *, bindings: Path | None = None, openmp: Path | None = None) -> None:
-    """Install an archive from the download cache.
+    """Install an archive from the download cache as the pinned llama.cpp."""
+    unpack_checked(archive, downloads(), location.unpacked_folder(), bindings=bindings, openmp=openmp)
+
+
+def unpack_checked(
+    archive: Archive, cache: Downloads, target: Path, *, bindings: Path | None, openmp: Path | None
+) -> None:
+    """Unpack an archive from ``cache``, and move it to ``target`` if it passes its test load.
 
     ``bindings`` is a wheel of the Python bindings. By default they come from the package index.
     """
     with scratch() as place:
         folder = place / "library"
         for file in archive.files:
-            archives.unpack(downloads().folder / file.sha256, folder)
+            archives.unpack(cache.folder / file.sha256, folder)
         trial = _try_with_openmp(folder, openmp)
         if archive.gpu:
             trial.require_gpu()
-        if not has_bindings() or location.compiled_folder():
+        replaces_compiled = target == location.unpacked_folder() and location.compiled_folder()
+        if not has_bindings() or replaces_compiled:
             _install_bindings(bindings)
-        try_library(folder, bindings=True)
+        report_losses(try_library(folder, bindings=True))
         (folder / ORIGIN_FILE).write_text(json.dumps(archive.origin()), encoding="utf-8")
-        if location.unpacked_folder().exists():
-            location.unpacked_folder().rename(place / "former")  # Renaming lets a running engine keep its open files.
-        folder.rename(location.unpacked_folder())
+        if target.exists():
+            target.rename(place / "former")  # Renaming lets a running engine keep its open files.
+        folder.rename(target)
+
+
+def report_losses(trial: Trial) -> None:
+    """Tell the user which features a library lacks."""
+    for loss in trial.lost:
+        note(f"warning: {loss}")
 
 
 def install_for(folder: Path) -> bool:
@@ -102,7 +121,7 @@ def install_for(folder: Path) -> bool:
     try_library(folder, bindings=False)
     if missing := not has_bindings():
         _install_bindings(None)
-    try_library(folder, bindings=True)
+    report_losses(try_library(folder, bindings=True))
     return missing
 
 

@@ -2,43 +2,38 @@
 
 The invite's install command contains the offer's hash, and the offer contains the hash of each file. The joining device
 already runs the inviting node's meshd, so it can trust this code too. From other nodes it accepts only archives with
-pinned hashes.
+pinned hashes. A llama.cpp that was chosen with ``--llama`` also needs the owner's consent to upgrades.
 """
 
 from __future__ import annotations
 
 import hashlib
 import logging
-import re
 from collections.abc import Set
 from importlib import metadata
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Final
 
 import msgspec
 
 from meshd.inference.llama_engine import location
-from meshd.install import llama
-from meshd.install.archives import OPENMP, Platform, suitable, this_platform
+from meshd.install import chosen_llama, llama
+from meshd.install.archives import OPENMP, Platform, cpu_features, suitable, this_platform
 from meshd.install.bootstrap import InstallFailed
+from meshd.install.llama_choice import BuildTarget, LlamaChoice, Sha256
 from meshd.install.wheel import installed_wheel
 
 _GPU_VENDORS: Final = {"cuda": "NVIDIA's GPUs", "rocm": "AMD's GPUs with ROCm"}
 # A compiled llama.cpp is shared only up to this many bytes, because its wheel is held in memory. Only CUDA and ROCm
 # builds exceed the limit.
 _MAX_COMPILED: Final = 100 << 20
-# These x86 CPU flags name instruction sets that a compiler may use. The other flags describe CPU bugs and
-# virtualisation.
-_INSTRUCTIONS: Final = re.compile(r"s?sse|pni|avx|amx|apx|fma|f16c|bmi|abm|popcnt|movbe|adx|gfni|vaes|vpclmul|xop|tbm")
-
-Sha256 = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 
 
 class LlamaOffer(msgspec.Struct, frozen=True):
     """A description of the llama.cpp build that an inviting node can share.
 
-    ``wheel`` contains the bindings. The library is either in that wheel, compiled for a CPU with ``features``, or in
-    the files of ``archive``.
+    ``wheel`` contains the bindings. The pinned library, if the node has it, is either in that wheel, compiled for a CPU
+    with ``features``, or in the files of ``archive``. ``choice`` is the library that the node runs instead.
     """
 
     system: str
@@ -50,19 +45,19 @@ class LlamaOffer(msgspec.Struct, frozen=True):
     archive_name: str = ""
     gpu: str = ""
     openmp: Sha256 | None = None
+    choice: LlamaChoice | None = None
 
     def misfit(self, machine: Platform, features: Set[str]) -> str:
         """Return why the offered library does not suit a machine, or ""."""
-        if (machine.system, machine.arch) != (self.system, self.arch):
-            return f"it is for {self.system} on {self.arch}"
+        if self.choice and not (self.archive or self.features):
+            return "that node does not have the pinned release"
+        if misfit := BuildTarget(self.system, self.arch, self.features).misfit(machine, features):
+            return misfit
         # Reject a build for a GPU that this machine lacks. It would run, but is many times larger than necessary.
         if self.gpu in _GPU_VENDORS and self.gpu not in machine.drivers:
             return f"it is for {_GPU_VENDORS[self.gpu]}"
         pinned = (each for each in suitable(machine) if each.name == self.archive_name)
-        if obstacle := next((each.obstacle(machine) for each in pinned), ""):
-            return obstacle
-        lacking = sorted(set(self.features) - features)
-        return f"it was compiled for a CPU with {', '.join(lacking[:3])}" if lacking else ""
+        return next((each.obstacle(machine) for each in pinned), "")
 
 
 def read_untrusted(data: bytes) -> LlamaOffer:
@@ -73,26 +68,26 @@ def read_untrusted(data: bytes) -> LlamaOffer:
         raise InstallFailed(f"its offer cannot be read ({error})") from None
 
 
-def cpu_features(cpuinfo: Path = Path("/proc/cpuinfo")) -> set[str]:
-    """Return the CPU's instruction sets, or an empty set if the OS does not list them."""
-    text = cpuinfo.read_text(encoding="utf-8", errors="replace") if cpuinfo.exists() else ""
-    arm, x86 = (" ".join(re.findall(rf"(?m)^{key}\s*:(.*)", text)).split() for key in ("Features", "flags"))
-    return {*arm, *filter(_INSTRUCTIONS.match, x86)} - {"evtstrm", "cpuid"}
-
-
 def own_offer() -> dict[str, bytes | Path]:
     """Return the files that an invited device needs to copy this device's llama.cpp, keyed by hash.
 
     The encoded manifest (`LlamaOffer`) comes first. The result is empty if there is no build to share. This call
     blocks.
     """
-    folder, machine = location.library_folder(), this_platform()
-    compiled, features = folder is not None and folder == location.compiled_folder(), cpu_features()
+    chosen = chosen_llama.shared_files()
+    folder = (location.pinned_folder() if chosen else None) or location.library_folder()
+    if folder is None:
+        return {}
+    machine = this_platform()
+    features = cpu_features()
     unpacked = llama.unpacked() if folder == location.unpacked_folder() else None
     try:
-        if folder is None or not (unpacked or (compiled and features and _size(folder) <= _MAX_COMPILED)):
+        is_compiled = folder == location.compiled_folder()
+        compiled = is_compiled and features and _size(folder) <= _MAX_COMPILED
+        if not (unpacked or compiled or chosen):
             return {}
-        version, wheel = metadata.version(llama.PACKAGE), installed_wheel(llama.PACKAGE, "llama_cpp")
+        version = metadata.version(llama.PACKAGE)
+        wheel = b"" if is_compiled and not compiled else installed_wheel(llama.PACKAGE, "llama_cpp")
         openmp = next((path.read_bytes() for path in _openmp_files(folder)), b"")
     except (OSError, metadata.PackageNotFoundError) as error:
         logging.getLogger(__name__).warning("invited devices cannot take this device's llama.cpp: %s", error)
@@ -108,8 +103,9 @@ def own_offer() -> dict[str, bytes | Path]:
         archive_name=unpacked.name if unpacked else "",
         gpu=unpacked.gpu if unpacked else "",
         openmp=_hash(openmp) if openmp else None,
+        choice=chosen_llama.current() if chosen else None,
     )
-    return {**{_hash(data): data for data in (msgspec.json.encode(offer), wheel, openmp) if data}, **archive}
+    return {**{_hash(data): data for data in (msgspec.json.encode(offer), wheel, openmp) if data}, **archive, **chosen}
 
 
 def _openmp_files(folder: Path) -> list[Path]:

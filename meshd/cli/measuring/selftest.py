@@ -175,9 +175,11 @@ def _results(settings: Config, model: StoredModel, limit_s: float) -> Report:
 
 
 def _llama_origin() -> str:
-    from meshd.install import archives, llama
+    from meshd.install import archives, chosen_llama, llama
 
     folder = location.library_folder()
+    if folder == location.chosen_folder() and (chosen := chosen_llama.current()):
+        return f"llama.cpp {chosen.name}, chosen with --llama"
     archive = llama.unpacked() if folder == location.unpacked_folder() else None
     official = {each.name for choices in archives.ARCHIVES.values() for each in choices}
     if archive is not None and archive.name in official:

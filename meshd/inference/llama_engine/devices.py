@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.location import blocked_by_windows, library_file, library_folder
+from meshd.inference.llama_engine.location import blocked_by_windows, library_file, library_folder, loading_folder
 from meshd.system import nvml
 from meshd.system.device import Gpu
 
@@ -69,7 +69,7 @@ def shared_library(name: str) -> ctypes.CDLL:
     A wheel contains copies instead of symlinks, and each copy would have its own global state. The ggml libraries are
     therefore opened by the versioned file names that llama.cpp itself uses.
     """
-    folder = _libraries()
+    folder = loading_folder()
     versioned = [*folder.glob(f"lib{name}.so.?"), *folder.glob(f"lib{name}.?.dylib")]
     is_linked = name.startswith("ggml") and len(versioned) == 1
     return ctypes.CDLL(str(versioned[0] if is_linked else library_file(folder, name)))

@@ -1,14 +1,16 @@
-"""Locates the llama.cpp installation without loading it, using only the standard library."""
+"""Locates the llama.cpp installation, using only the standard library."""
 
 from __future__ import annotations
 
+import functools
 import importlib.util
+import json
 import os
 import site
 import sys
 import sysconfig
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 RELEASE: Final = "b12651"
 """The llama.cpp release that the pinned Python bindings were written for."""
@@ -18,6 +20,24 @@ FOLDER: Final = "meshd_engines"
 # The prebuilt llama.cpp is unpacked into this folder. The name includes the release, so that bindings for another
 # release never load it.
 UNPACKED: Final = f"llama-{RELEASE}"
+# This folder holds the llama.cpp that a user chose with `--llama`, and this file in it holds the `ChoiceRecord`.
+CHOSEN: Final = "chosen"
+CHOICE_FILE: Final = "choice.json"
+# In a copy of a custom build, this file lists the libraries in dependency order.
+LOAD_ORDER_FILE: Final = "load-order.txt"
+
+
+class ChoiceRecord(NamedTuple):
+    """The stored result of ``meshd install gguf --llama``.
+
+    ``folder`` names the library's folder, and is "" for the pinned one. ``choice`` is an encoded `LlamaChoice`. In an
+    overlay, ``overrides`` is the ``id`` of the base installation's record, so a later choice there takes effect again.
+    """
+
+    id: str
+    overrides: str
+    folder: str
+    choice: object
 
 
 def engines_folder() -> Path:
@@ -59,15 +79,59 @@ def compiled_folder() -> Path | None:
     return folder if folder and _has_library(folder) else None
 
 
+def pinned_folder() -> Path | None:
+    """Return the folder of the pinned llama.cpp, or None. A build that pip compiled takes precedence over a prebuilt one."""
+    return compiled_folder() or (unpacked_folder() if _has_library(unpacked_folder()) else None)
+
+
+def choice_record(*, inherited: bool = False) -> ChoiceRecord | None:
+    """Return the latest choice of a llama.cpp, if any. With ``inherited``, that of this environment itself is ignored."""
+    own, *below = dict.fromkeys(map(os.path.realpath, engines_folders()))
+    latest = None
+    for folder in reversed(below if inherited else [own, *below]):
+        try:
+            record = ChoiceRecord(**json.loads(Path(folder, CHOSEN, CHOICE_FILE).read_bytes()))
+        except (OSError, ValueError, TypeError):
+            continue
+        if latest is None or record.overrides == latest.id:
+            latest = record
+    return latest
+
+
+def chosen_folder() -> Path | None:
+    """Return the folder of the llama.cpp that a user chose instead of the pinned one, or None."""
+    record = choice_record()
+    return _found(f"{CHOSEN}/{record.folder}") if record and record.folder else None
+
+
 def library_folder() -> Path | None:
     """Return the folder that holds llama.cpp's shared libraries, or None if they are not installed.
 
-    LLAMA_CPP_LIB_PATH takes precedence, followed by a build that pip compiled, and then by an unpacked prebuilt
-    release.
+    LLAMA_CPP_LIB_PATH takes precedence, followed by the user's choice. The pinned library never replaces a chosen one
+    that is missing.
     """
-    if chosen := os.environ.get("LLAMA_CPP_LIB_PATH"):
-        return Path(chosen)
-    return compiled_folder() or (unpacked_folder() if _has_library(unpacked_folder()) else None)
+    if named := os.environ.get("LLAMA_CPP_LIB_PATH"):
+        return Path(named)
+    if chosen := chosen_folder():
+        return chosen if _has_library(chosen) else None
+    return pinned_folder()
+
+
+@functools.cache
+def loading_folder() -> Path:
+    """Return the folder from which this process loads llama.cpp, even if another is installed later. Raises OSError.
+
+    The libraries of a copied build still search for each other in their original folder. They are therefore loaded
+    here in dependency order, because the dynamic linker does not search for a library that is already loaded.
+    """
+    import ctypes  # noqa: PLC0415 - The fleet's agent imports this module under Pythons that may lack ctypes.
+
+    if (folder := library_folder()) is None:
+        raise FileNotFoundError("llama.cpp is not installed here: run `meshd install`")
+    if (folder / LOAD_ORDER_FILE).exists():
+        for name in (folder / LOAD_ORDER_FILE).read_text(encoding="utf-8").split():
+            ctypes.CDLL(str(folder / name))
+    return folder
 
 
 def library_file(folder: Path, name: str) -> Path:
