@@ -91,6 +91,7 @@ from meshd.status.model import ModelState
 from meshd.system.head_start import HEAD_START
 from meshd.system.python import module_command
 from meshd.system.state_folder import ADDRESS_FILE, STORE_FILE, StateFolder
+from meshd.ticks import tick
 from meshd.vocabulary import MB, NodeId
 
 if TYPE_CHECKING:
@@ -211,7 +212,7 @@ async def _run(folder: StateFolder, argv: Sequence[str], run: NextRun, copy: Log
 async def _trim_heap() -> None:
     """Periodically return freed memory to the OS. Prefill and KV replication leave megabytes of freed buffers."""
     while True:
-        await trio.sleep(HEAP_TRIM_INTERVAL_S)
+        await tick(HEAP_TRIM_INTERVAL_S)
         system.trim_heap()
 
 

@@ -138,7 +138,7 @@ OWN_RULES = {
 }
 # part -> the parts that it may import from, beside the common ones. "" is the version.
 COMMON = {"", "vocabulary", "errors", "user_text", "node_names", "fair_queue", "signals", "system", "status"}
-COMMON |= {"dtypes", "sizes", "staging"}
+COMMON |= {"dtypes", "sizes", "staging", "ticks"}
 SEAMS = {"directory", "eventlog", "reconnect"}
 ALLOWED = {
     "links": {"identity"},

@@ -59,7 +59,8 @@ class AntiEntropy:
 
     async def catch_up(self) -> None:
         """Exchange tables with the peers that may be out of date, skipping those in retry backoff."""
-        await self._exchange_with([node for node in self._behind() if self._peers[node].retry_at <= self._now()])
+        if due := [node for node in self._behind() if self._peers[node].retry_at <= self._now()]:
+            await self._exchange_with(due)
 
     async def spread(self) -> list[str]:
         """Push the table to all peers now, and return the names of those that did not acknowledge it."""

@@ -47,6 +47,7 @@ from meshd.links.interface import Link, Message, Stream
 from meshd.links.pool import LinkPool
 from meshd.links.rpc import ask_peer
 from meshd.signals import Signal
+from meshd.ticks import tick
 from meshd.vocabulary import Advert, Endpoint, Health, NodeId
 
 # These are the kinds of stream that gossip opens on a TCP link: a state sync, a liveness check and a tunnelled
@@ -350,7 +351,7 @@ class GossipService:
             self._follow_links()
             self._follow_black_holes()
             self._publish()
-            await trio.sleep(_REFRESH_S)
+            await tick(_REFRESH_S)
 
     def _follow_black_holes(self) -> None:
         """Update the advertised list of members that this node's large packets do not reach (MTU black holes)."""
@@ -424,12 +425,12 @@ class GossipService:
                 dialled_at = trio.current_time()
                 self._perform([Exchange(None, (each,)) for each in found])
             has_names = not all(is_literal(address.host) for address in sought)
-            await trio.sleep(_DNS_LOOKUP_INTERVAL_S if has_names else _PUBLIC_ADDRESS_RETRY_S)
+            await tick(_DNS_LOOKUP_INTERVAL_S if has_names else _PUBLIC_ADDRESS_RETRY_S)
 
     async def _remember(self, path: Path) -> None:
         remembered = seeds.read_peers(path)
         while True:
-            await trio.sleep(_SAVE_PEERS_INTERVAL_S)
+            await tick(_SAVE_PEERS_INTERVAL_S)
             known = seeds.addresses_to_remember(self.members())
             if known and known != remembered:
                 await trio.to_thread.run_sync(seeds.write_peers, path, known)

@@ -29,6 +29,7 @@ from meshd.signals import Signal
 from meshd.system.job_lines import JobLine
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
+from meshd.ticks import tick
 from meshd.vocabulary import NodeId
 
 # The node checks for missing engines at this interval.
@@ -98,7 +99,7 @@ class EngineSupply:
         retry_at, pause_s = 0.0, RETRY_S
         while True:
             self.checked.emit()
-            await trio.sleep(POLL_S)
+            await tick(POLL_S)
             if self._lacking():
                 if engines.is_being_added():
                     self.is_installing = True

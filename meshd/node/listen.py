@@ -28,6 +28,7 @@ from meshd.links import pool
 from meshd.links.identity import local_key, read_key
 from meshd.links.identity.mesh_key import KeyRing
 from meshd.system import socket_owner
+from meshd.ticks import tick
 from meshd.vocabulary import Endpoint
 
 # The file with the read-only API key is checked for changes at this interval.
@@ -143,7 +144,7 @@ class ReadKeyWatch:
     async def run(self) -> None:
         """Poll the file until cancelled."""
         while True:
-            await trio.sleep(READ_KEY_POLL_S)
+            await tick(READ_KEY_POLL_S)
             self.keys = self._read()
 
     def _read(self) -> tuple[ApiKey, ...]:

@@ -39,6 +39,7 @@ from meshd.node.remote.gate import RemoteGate
 from meshd.node.remote.home_check import HomeCheck
 from meshd.node.remote.service import RemoteService
 from meshd.signals import Signal
+from meshd.ticks import tick
 from meshd.vocabulary import WIRE, Advert, Capability, Endpoint, NodeId, is_compatible_wire
 
 # This file in the state folder holds the list of blocked nodes.
@@ -316,7 +317,7 @@ async def watch_block_list(links: Closable, barred: Container[NodeId], log: Even
             if node_id in barred:
                 links.close(node_id, "barred")
                 log.emit("barred", level="warning", peer=node_id)
-        await trio.sleep(BLOCK_LIST_POLL_S)
+        await tick(BLOCK_LIST_POLL_S)
 
 
 # --- key rotation -----------------------------------------------------------------------------------------------------
@@ -338,7 +339,7 @@ async def watch_key(path: Path, ring: KeyRing, use: Callable[[KeyRing], None], l
     seen: tuple[int, int] | None = (0, 0)
     said = ""
     while True:
-        await trio.sleep(KEY_POLL_S)
+        await tick(KEY_POLL_S)
         now = _stamp(path)
         if now == seen:
             continue

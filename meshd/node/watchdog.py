@@ -3,7 +3,7 @@
 The process re-execs with the same arguments, so this works from a terminal, cron, Termux:Boot or a container. systemd's
 watchdog (see `node.systemd`) still covers a call that holds the GIL.
 
-A thread pings the loop every second. It counts unanswered pings rather than time: a suspended laptop or a process stopped by
+A thread pings the loop every 5 s. It counts unanswered pings rather than time: a suspended laptop or a process stopped by
 SIGSTOP, strace or gdb sends none, and a busy machine slows both threads alike. A Python debugger stops only the loop, so restarts
 are disabled while one is loaded.
 """
@@ -25,10 +25,10 @@ from meshd import system
 from meshd.eventlog import is_writable
 
 # The watchdog thread pings the event loop at this interval.
-PING_S: Final = 1.0
-# The daemon restarts after this many missed pings. Peers fail over within seconds, so the wait only delays this node's
-# return.
-LIMIT: Final = 60
+PING_S: Final = 5.0
+# The daemon restarts after this many missed pings, which is within a minute. Peers fail over within seconds, so the
+# wait only delays this node's return.
+LIMIT: Final = 11
 _STACK_DUMP_TIMEOUT_S: Final = 5.0
 # The watchdog does not restart the daemon while one of these debugger modules is loaded.
 _DEBUGGERS: Final = {"bdb", "pydevd"}

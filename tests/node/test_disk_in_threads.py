@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 from pathlib import Path
 
@@ -21,6 +22,8 @@ def test_statistics_are_written_beside_the_event_loop(tmp_path: Path, monkeypatc
         written.append(threading.current_thread() is threading.main_thread())
 
     monkeypatch.setattr(memory, "write_whole", write)
+    samples = itertools.count()
+    monkeypatch.setattr(BanditPlanner, "dump", lambda *_: {"route": {"samples": next(samples)}})
 
     async def scenario() -> None:
         async with trio.open_nursery() as nursery:

@@ -1,4 +1,4 @@
-"""Saves route statistics every minute and at shutdown, and loads them at start-up, marked as stale."""
+"""Saves changed route statistics every minute and at shutdown, and loads them at start-up, marked as stale."""
 
 from __future__ import annotations
 
@@ -25,13 +25,23 @@ async def remember_routes(planner: Planner, state: Path) -> None:
     with contextlib.suppress(OSError, ValueError):
         if path.stat().st_size <= MAX_BYTES:
             planner.load(json.loads(path.read_bytes()), trio.current_time())
+    saved = _measurements(planner)
     try:
         while True:
             await trio.sleep(SAVE_INTERVAL_S)
+            measured = _measurements(planner)
+            if measured.items() <= saved.items():
+                continue
+            saved = measured
             # Save in a thread, because a busy SD card can block for seconds, and peers would then suspect this node.
             await trio.to_thread.run_sync(_save, path, _text(planner))
     finally:
         _save(path, _text(planner))
+
+
+def _measurements(planner: Planner) -> dict[str, object]:
+    """Return each route's statistics without their age, which grows even on an idle node."""
+    return {route: {**entry, "age_s": None} for route, entry in planner.dump(trio.current_time()).items()}
 
 
 def _text(planner: Planner) -> bytes:

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-import trio
 
 from meshd.directory import Roster
 from meshd.errors import StateError
@@ -23,6 +22,7 @@ from meshd.links.identity.mesh_key import KeyRing
 from meshd.links.interface import Links, Message
 from meshd.saver import Saver
 from meshd.system.state_folder import naming_the_folder, write_whole
+from meshd.ticks import tick
 from meshd.vocabulary import NodeId
 
 FILE: Final = "invites"
@@ -70,7 +70,7 @@ class InviteService:
     async def run(self) -> None:
         """Periodically save the invites and synchronise them with peers, until cancelled."""
         while True:
-            await trio.sleep(POLL_S)
+            await tick(POLL_S)
             await self._save_if_due()
             await self._peers.catch_up()
 

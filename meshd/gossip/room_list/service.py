@@ -46,6 +46,7 @@ from meshd.models.names import find_model
 from meshd.saver import Saver
 from meshd.signals import Signal
 from meshd.system.state_folder import naming_the_folder, write_whole
+from meshd.ticks import tick
 from meshd.vocabulary import NodeId, NodeStatus
 
 FILE: Final = "room-models"
@@ -237,7 +238,7 @@ class ListService:
         """Periodically save the list and synchronise it with peers, until cancelled."""
         await self._save()  # Persist any key change from startup immediately.
         while True:
-            await trio.sleep(POLL_S)
+            await tick(POLL_S)
             await self._save()
             await self._peers.catch_up()
 

@@ -25,6 +25,7 @@ from meshd.install.wheel import own_build, own_wheel, with_kernels
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.system.state_folder import write_whole
+from meshd.ticks import tick
 from meshd.vocabulary import NodeId
 
 # The node checks for upgrade requests from the local CLI at this interval while no upgrade is running.
@@ -87,7 +88,7 @@ class UpgradeService:
             self._log_line(f"went back to {__version__} from the new build, because {self._failure}", "warning")
         eager_until = 0.0
         while True:
-            await trio.sleep(mailbox.POLL_S if self.on_trial or trio.current_time() < eager_until else IDLE_POLL_S)
+            await tick(mailbox.POLL_S if self.on_trial or trio.current_time() < eager_until else IDLE_POLL_S)
             if mailbox.has_mail(self._config.state):
                 with contextlib.suppress(OSError, BadFrame):  # After an error, the CLI times out and reports that.
                     if letter := await trio.to_thread.run_sync(mailbox.take, self._config.state):

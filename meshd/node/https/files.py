@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeVar
 
-import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
@@ -23,6 +22,7 @@ from meshd.errors import LocalError, StateError
 from meshd.eventlog import EventLog
 from meshd.links.identity.certificates import secret_file
 from meshd.node.https.formats import FormatError, ordered_chain, parse_certificates, parse_private_key
+from meshd.ticks import tick
 from meshd.vocabulary import MB
 
 # The certificate files are checked for changes at this interval.
@@ -96,7 +96,7 @@ class CertificateFiles:
         """Poll the certificate files until cancelled."""
         while True:
             self.look(datetime.datetime.now(datetime.UTC))
-            await trio.sleep(POLL_S)
+            await tick(POLL_S)
 
     def look(self, now: datetime.datetime) -> None:
         """Load changed files and update ``warnings``. Each warning is logged once."""
