@@ -35,8 +35,6 @@ from meshd.vocabulary import Advert, Demand, LayerRange, Loading, ModelSpec, Nod
 
 # A request that asks a peer to keep some layers loaded times out after this long.
 HOLD_REQUEST_TIMEOUT_S: Final = 5.0
-# The election loop runs at least this often, to renew this node's claim on its layers and to detect stalled loads.
-POLL_S: Final = 0.5
 # This maps each reason for loading or unloading a model to the text that is logged.
 _RESIDENCY_REASONS: Final = {
     "request": "a request waits",
@@ -135,15 +133,18 @@ class ElectionService:
         return self.elector.shares and self.elector.demand >= Demand.WAITING
 
     async def run(self) -> None:
-        """Drive the election state machine and perform the actions that it returns, until cancelled."""
+        """Drive the election state machine and perform the actions that it returns, until cancelled.
+
+        It runs at its own deadlines and whenever the member list is published, which is at least once a second.
+        """
+        self._roster.changed.subscribe(lambda _directory: self._sleep.cancel())
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             nursery.start_soon(self._write_ranges)
             while True:
                 self._show_room()
                 self._carry(self.elector.tick(trio.current_time()))
-                deadline = min(self.elector.deadline(), trio.current_time() + POLL_S)
-                with trio.CancelScope(deadline=deadline) as self._sleep:
+                with trio.CancelScope(deadline=self.elector.deadline()) as self._sleep:
                     await trio.sleep_forever()
 
     def reconsider(self) -> None:

@@ -512,6 +512,10 @@ class Engine(Protocol):
         """Return the last known health without blocking."""
         ...
 
+    async def closed(self) -> str:
+        """Wait until the engine has crashed or been closed, and return the reason."""
+        ...
+
     def submit(self, run: Run, settle: Settle) -> Withdraw:
         """Start one step, and report its outcome through the callback ``settle``.
 

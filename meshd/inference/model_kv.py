@@ -5,9 +5,8 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import lru_cache
 from typing import Final
-
-import trio
 
 from meshd.inference.engine import Engine
 from meshd.inference.engines import disk_working_bytes
@@ -15,6 +14,7 @@ from meshd.inference.served import ServedModel
 from meshd.models.sizes.experts import missed_share
 from meshd.models.sizes.kv_budget import RecurrentSpec, kv_bytes_for, kv_type_of, states_bytes, with_kv_type
 from meshd.planning.node_memory import MIN_POOL_GROWTH, RESERVED_ROWS, WORKING_ROWS, KvGrant, KvUse, divide_kv
+from meshd.ticks import tick
 from meshd.vocabulary import LayerRange, ModelSpec
 
 # While an engine runs from disk, the model's KV budget is redistributed at this interval.
@@ -42,6 +42,7 @@ class ModelKv:
         self._kv_bytes = 0
         self._from_disk: list[Engine] = []
         self._granted: dict[Engine, KvGrant] = {}
+        self._longest = lru_cache(maxsize=1)(self._find_longest)
 
     def resize(self, kv_bytes: int) -> None:
         """Change the total KV budget, and redistribute it among the model's engines."""
@@ -85,7 +86,7 @@ class ModelKv:
         try:
             while engine.health().alive:
                 self._divide()
-                await trio.sleep(REBALANCE_INTERVAL_S)
+                await tick(REBALANCE_INTERVAL_S)
         finally:
             self._from_disk.remove(engine)
             self._divide()
@@ -117,12 +118,14 @@ class ModelKv:
         own = self._served.engine
         if own is None or not from_disk:
             return _TYPICAL_TOKENS
+        return self._longest(own.info.layers, tuple(from_disk), self._kv_bytes)
 
+    def _find_longest(self, in_memory: LayerRange, from_disk: tuple[LayerRange, ...], kv_bytes: int) -> int:
         def total_bytes(tokens: int) -> int:
-            own_bytes = _cost(self._spec, own.info.layers, tokens)
+            own_bytes = _cost(self._spec, in_memory, tokens)
             return own_bytes + sum(_cost(self._disk_spec, layers, tokens) for layers in from_disk)
 
-        shared_bytes = self._kv_bytes - disk_working_bytes(self._spec)
+        shared_bytes = kv_bytes - disk_working_bytes(self._spec)
         return max(_TYPICAL_TOKENS, bisect_right(range(1, self._spec.context + 1), shared_bytes, key=total_bytes))
 
     def _grants(self, from_disk: list[KvUse], tokens: int) -> tuple[KvGrant, list[KvGrant]]:

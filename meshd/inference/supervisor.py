@@ -20,14 +20,15 @@ import trio
 from meshd.errors import MeshdError
 from meshd.inference.engine import Engine, EngineHealth, Ran, Run
 from meshd.inference.load_progress import overall
+from meshd.ticks import next_tick
 from meshd.vocabulary import LayerRange, Loading
 
 INITIAL_BACKOFF_S: Final = 0.5
 MAX_BACKOFF_S: Final = 30.0
 # The reload backoff resets once an engine has run for this long.
 BACKOFF_RESET_S: Final = 60.0
-# The supervisor checks the engine's health at this interval.
-WATCHDOG_INTERVAL_S: Final = 0.1
+# The supervisor checks for a hang at this interval. It learns of a crash at once.
+WATCHDOG_INTERVAL_S: Final = 1.0
 # An engine counts as crashed once a computation has made no progress for this long.
 HANG_TIMEOUT_S: Final = 120.0
 
@@ -131,7 +132,7 @@ class _Watchdog:
     def fault(self) -> str:
         return (
             f"the engine worker has been in one computation for {HANG_TIMEOUT_S:g} s"
-            if self.busy_s > HANG_TIMEOUT_S
+            if self.busy_s >= HANG_TIMEOUT_S
             else ""
         )
 
@@ -261,7 +262,9 @@ class EngineSupervisor:
         """Detect and close an engine that has crashed or hung."""
         watched: _Watchdog | None = None
         while True:
-            await trio.sleep(WATCHDOG_INTERVAL_S)
+            if self.engine is not None:
+                with trio.move_on_at(next_tick(WATCHDOG_INTERVAL_S)):
+                    await self.engine.closed()
             engine, now = self.engine, trio.current_time()
             if engine is None:
                 watched = None

@@ -61,6 +61,10 @@ class Mortal(HashEngine):
 
     dead = False
 
+    def kill(self) -> None:
+        self.dead = True
+        self._pacer.close()
+
     def health(self) -> EngineHealth:
         return replace(super().health(), alive=not self.dead, reason="killed" if self.dead else "")
 
@@ -117,7 +121,7 @@ def test_what_is_remembered_is_what_was_held_also_when_an_engine_dies_during_a_m
                 rooms.pop()
                 await until(lambda: supervisor.held.layers == LOW and supervisor.held.loading is not None)
                 await until(lambda: written == [LOW])
-                started[0].dead = True
+                started[0].kill()
                 await until(lambda: supervisor.held.layers not in (None, LOW))
                 await until(lambda: written == [LOW, supervisor.held.layers])
                 nursery.cancel_scope.cancel()

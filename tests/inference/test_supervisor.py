@@ -32,6 +32,10 @@ class Mortal(HashEngine):
     dead = False
     busy_ms = 0.0
 
+    def kill(self) -> None:
+        self.dead = True
+        self._pacer.close()
+
     def health(self) -> EngineHealth:
         health = replace(super().health(), busy_ms=self.busy_ms)
         return replace(health, alive=False, reason="killed") if self.dead else health
@@ -123,7 +127,7 @@ def test_no_load_waits_for_the_hand_over_of_an_engine_that_has_died() -> None:
         supervisor.load(LOW)
         supervisor.drop(LOW)
         await trio.sleep(1)
-        bench.started[0].dead = True
+        bench.started[0].kill()
         supervisor.load(HIGH)
         await trio.sleep(2)
 
@@ -165,7 +169,7 @@ def test_an_engine_that_dies_is_lost_and_the_next_load_waits_a_little() -> None:
     async def story(supervisor: EngineSupervisor, bench: Bench) -> None:
         supervisor.load(LOW)
         await trio.sleep(0.05)
-        bench.started[0].dead = True
+        bench.started[0].kill()
         await trio.sleep(0.2)
         assert (state_of(supervisor), supervisor.held.reason) == ("failed", "killed")
         began = trio.current_time()
@@ -239,7 +243,7 @@ def test_a_load_that_succeeds_while_the_old_engine_dies_is_no_failure() -> None:
         bench.takes_s = 1.0
         supervisor.load(HIGH)
         await trio.sleep(0.05)
-        bench.started[0].dead = True
+        bench.started[0].kill()
         await trio.sleep(2.0)
         assert (state_of(supervisor), supervisor.held.layers) == ("ready", HIGH)
         supervisor.drop(HIGH)
@@ -254,7 +258,7 @@ def test_what_was_loaded_beside_serves_when_the_old_engine_dies() -> None:
         supervisor.load(LOW)
         supervisor.load(HIGH)
         await trio.sleep(0.05)
-        bench.started[0].dead = True
+        bench.started[0].kill()
         await trio.sleep(0.2)
         assert (supervisor.held.layers, supervisor.engine) == (HIGH, bench.started[1])
 

@@ -34,14 +34,14 @@ class _Pacer(WorkerCaller):
 
     def __init__(self, worker: HashWorker) -> None:
         self._worker = worker
-        self.closed = False
+        self.closed = trio.Event()
         self.pass_began: float | None = None
         self._pass_items = 0
         self._serving = False
         self._pause = trio.CancelScope()  # Cancelling this scope interrupts the batch window or a simulated pass.
 
     def call(self, message: Message, answer: Answer) -> int:
-        if self.closed:
+        if self.closed.is_set():
             raise LinkLost("the engine was closed")
         number = self._worker.call(message, answer)
         self._arrived()
@@ -52,7 +52,7 @@ class _Pacer(WorkerCaller):
             self._arrived()
 
     def close(self) -> None:
-        self.closed = True
+        self.closed.set()
         self._pause.cancel()
         self._worker.fail_all(LinkLost("the engine was closed"))
 
@@ -76,14 +76,14 @@ class _Pacer(WorkerCaller):
 
     async def _serve(self) -> None:
         worker = self._worker
-        while not self.closed and (worker.loop.busy or worker.waiting):
+        while not self.closed.is_set() and (worker.loop.busy or worker.waiting):
             if worker.stage.takes_time and (wait_s := worker.loop.wait_s()) > 0.0 and not await self._slept(wait_s):
                 continue
             await self._pass()
-            if worker.waiting and not self.closed:
+            if worker.waiting and not self.closed.is_set():
                 worker.receive()
                 worker.deliver()
-        if not self.closed:
+        if not self.closed.is_set():
             worker.loop.work()  # One more iteration updates the health counters.
         self._serving = False
 
@@ -175,13 +175,17 @@ class HashEngine(WorkerClient):
             counters={**health.counters, "forwards": worker.stage.passes},
         )
 
+    async def closed(self) -> str:
+        await self._pacer.closed.wait()
+        return self._why()
+
     async def aclose(self) -> None:
         self._pacer.close()
         await trio.lowlevel.checkpoint()
 
     @property
     def _alive(self) -> bool:
-        return not self._pacer.closed
+        return not self._pacer.closed.is_set()
 
     def _why(self) -> str:
         return "closed"

@@ -47,7 +47,7 @@ from meshd.inference.engines import engine_of
 from meshd.inference.marks import Marks
 from meshd.inference.misses import Reuse
 from meshd.inference.pooling import PoolInputs
-from meshd.inference.worker.calls import messages
+from meshd.inference.worker.calls import framing, messages
 from meshd.inference.worker.calls.rpc import Answer, WorkerCaller, WorkerRpc
 from meshd.links.codec import Packed
 from meshd.links.interface import Message
@@ -80,7 +80,7 @@ _WHOLE_MODEL_SPINS: Final = 10
 # After its socket closes, a worker gets this long to exit before it is killed.
 _EXIT_GRACE_S: Final = 1.0
 # A worker that has sent nothing for this long is reported as busy.
-_LATE_HEARTBEAT_MS: Final = 1000.0
+_LATE_HEARTBEAT_MS: Final = (framing.IDLE_HEARTBEAT_S + 1.0) * 1e3
 
 
 @dataclass(frozen=True, slots=True)
@@ -412,7 +412,6 @@ class WorkerEngine(WorkerClient):
     def health(self) -> EngineHealth:
         health = self._rpc.health
         if self._alive:
-            # Heartbeats come four times a second; longer silence counts as busy time.
             silent_ms = (trio.current_time() - self._rpc.last_heard) * 1e3
             return health if silent_ms < _LATE_HEARTBEAT_MS else replace(health, busy_ms=max(health.busy_ms, silent_ms))
         return replace(health, alive=False, busy_ms=0.0, reason=self._why())
@@ -456,18 +455,29 @@ class ColocatedEngine(WorkerClient):
     def __init__(self, host: WorkerEngine, link: WorkerCaller, info: EngineInfo) -> None:
         super().__init__(link, info)
         self._host = host
-        self._closed = False
+        self._closed = trio.Event()
 
     def health(self) -> EngineHealth:
         return EngineHealth(alive=self._alive, reason="" if self._alive else self._why())
 
+    async def closed(self) -> str:
+        async def follow_host() -> None:
+            await self._host.closed()
+            self._closed.set()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(follow_host)
+            await self._closed.wait()
+            nursery.cancel_scope.cancel()
+        return self._why()
+
     async def aclose(self) -> None:
         self._notify(messages.Unload())
-        self._closed = True
+        self._closed.set()
 
     @property
     def _alive(self) -> bool:
-        return not self._closed and self._host.health().alive
+        return not self._closed.is_set() and self._host.health().alive
 
     def _why(self) -> str:
         return self._host.health().reason or "stopped"

@@ -36,6 +36,9 @@ from meshd.models.sizes.offload import DeviceShare
 _READ_BYTES: Final = 64 << 10
 # The worker sends a heartbeat at this interval.
 _HEARTBEAT_S: Final = 0.25
+# A worker without sessions is idle once it has waited this long for a call. By then its loop has released its memory,
+# and its counters have stopped changing.
+_IDLE_AFTER_S: Final = 12.0
 _POLL_S: Final = 0.002  # A running computation checks for cancellation at this interval.
 # If a frame has arrived only in part, a read waits this long for the rest, because later calls are queued behind it.
 _PARTIAL_FRAME_TIMEOUT_S: Final = 0.05
@@ -80,6 +83,9 @@ class WorkerLink:
         self._held: list[bytes] | None = None
         self._poll_at = 0.0
         self._writing = threading.Lock()
+        self._waited_s = 0.0  # The loop has done nothing but wait for this long.
+        self._active = threading.Event()
+        self._active.set()
 
     def start(self) -> None:
         """Start the heartbeat thread, which exits when the socket closes."""
@@ -94,10 +100,17 @@ class WorkerLink:
     def take(self, timeout_s: float) -> list[WorkerCall | Withdrawn]:
         """Return the calls and cancellations that have arrived, waiting up to ``timeout_s`` for the first.
 
-        Raises EOFError once the daemon is gone.
+        An idle worker waits longer, so that it rarely wakes. Raises EOFError once the daemon is gone.
         """
+        if timeout_s and self._waited_s >= _IDLE_AFTER_S and not self._health().sessions:
+            self._active.clear()
+            timeout_s = max(timeout_s, framing.IDLE_HEARTBEAT_S)
         self._read(0.0 if self._arrivals else timeout_s)
         taken, self._arrivals = self._arrivals, []
+        has_work = bool(taken) or not timeout_s
+        self._waited_s = 0.0 if has_work else self._waited_s + timeout_s
+        if has_work and not self._active.is_set():
+            self._active.set()
         return taken
 
     def take_early(self, wanted: Callable[[Message], bool]) -> list[WorkerCall]:
@@ -179,7 +192,10 @@ class WorkerLink:
 
     def _beat(self) -> None:
         while self._write(framing.encode(0, 0.0, Message(framing.HEALTH, body=pack(self._health())))):
-            time.sleep(_HEARTBEAT_S)
+            if self._active.is_set():
+                time.sleep(_HEARTBEAT_S)
+            else:
+                self._active.wait(framing.IDLE_HEARTBEAT_S)
         self._on_end()
 
 

@@ -30,6 +30,7 @@ from meshd.links.frame import MAX_BODY_BYTES, Err
 from meshd.links.interface import Message
 from meshd.links.transport import SocketTransport
 from meshd.system.work_limit import WorkLimit
+from meshd.ticks import tick
 
 # A worker that sends no heartbeat for this long is stopped. Heavy load can delay heartbeats briefly.
 HEARTBEAT_TIMEOUT_S: Final = 30
@@ -184,7 +185,7 @@ class WorkerRpc(WorkerCaller):
             heard = self.last_heard
             limit = WorkLimit(HEARTBEAT_TIMEOUT_S, self._used_s, 0)
             for turn in itertools.count(1):
-                await trio.sleep(1)
+                await tick(1)
                 if self.last_heard != heard:
                     break
                 if limit.is_over(turn):
