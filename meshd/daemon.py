@@ -449,6 +449,10 @@ class Daemon:
     def _computing(self) -> bool:
         return any(each.in_flight or each.running for host in self.hosts for each in (host.chain, host.embeddings))
 
+    def _passes_tokens(self) -> bool:
+        """Whether a request runs through this node. One that still waits for its model's weights does not count."""
+        return any(host.chain.running or host.chain.streams for host in self.hosts)
+
     def _metrics(self) -> Response:
         from meshd.api.metrics.collector import RoomCollector, scrape  # noqa: PLC0415 - most nodes are never scraped
 
@@ -480,7 +484,7 @@ class Daemon:
         """Start all services and run until a stop or restart is requested. Then drain requests and leave the room."""
         nursery = self.nursery
         await self._sweep()
-        await self.network.start(nursery)
+        await self.network.start(nursery, self._passes_tokens)
         await nursery.start(self.hosts.observer.chain.run)
         nursery.start_soon(self._serve_streams)
         if self._sockets.inherited:

@@ -341,7 +341,7 @@ class Directory:
 def _routing_facts(member: Member) -> tuple[object, ...]:
     a = member.advert
     return (
-        *(member.state, member.admitted, member.trusted, member.incompatible, member.awaited),
+        *(member.state, member.admitted, member.trusted, member.incompatible, member.awaited, member.bytes_per_s),
         *(
             a.epoch,
             a.addresses,
@@ -401,6 +401,7 @@ class Roster:
     _claim_ratio: dict[NodeId, tuple[tuple[int, int], float]] = field(default_factory=dict)
     # This maps each node that passed verification to its restart counter (epoch) at that time.
     _trusted: dict[NodeId, int] = field(default_factory=dict)
+    _bytes_per_s: dict[NodeId, float] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.directory = Directory(self.self_id)
@@ -420,6 +421,7 @@ class Roster:
         A peer's layers are hidden unless they match ``divided`` (see `Offer.divided`) and the KV cache type.
         """
         self.health, self.barred = room.health, room.barred
+        self._bytes_per_s = room._bytes_per_s
         if room._me is not None:
             self.set_self(room._me.advert.focused(digest))
         self.set_peers(
@@ -451,6 +453,12 @@ class Roster:
         present = {member.node_id for member in self._peers}
         self._claim_ratio = {node: known for node, known in self._claim_ratio.items() if node in present}
         self._trusted = {node: epoch for node, epoch in self._trusted.items() if node in present}
+        self._bytes_per_s = {node: rate for node, rate in self._bytes_per_s.items() if node in present}
+
+    def set_bandwidth(self, node: NodeId, bytes_per_s: float) -> None:
+        """Publish the measured bandwidth to a peer."""
+        self._bytes_per_s[node] = bytes_per_s
+        self.publish()
 
     def set_claim_ratio(self, advert: Advert, ratio: float | None) -> None:
         """Record the ratio of a node's measured speed to its advertised speed, once there are enough samples.
@@ -495,10 +503,19 @@ class Roster:
         if run != (member.advert.epoch, member.advert.offer.generation):
             ratio = None
         trusted = self._trusts(member.advert, admitted=admitted)
-        before = member.admitted, member.admission, member.claim_ratio, member.trusted, member.blocked
-        if before == (admitted, reason, ratio, trusted, False):
+        rate = self._bytes_per_s.get(member.node_id)
+        before = member.admitted, member.admission, member.claim_ratio, member.trusted, member.bytes_per_s
+        if before == (admitted, reason, ratio, trusted, rate) and not member.blocked:
             return member
-        return replace(member, admitted=admitted, admission=reason, claim_ratio=ratio, trusted=trusted, blocked=False)
+        return replace(
+            member,
+            admitted=admitted,
+            admission=reason,
+            claim_ratio=ratio,
+            trusted=trusted,
+            blocked=False,
+            bytes_per_s=rate,
+        )
 
     def _trusts(self, advert: Advert, *, admitted: bool | None) -> bool:
         """Record a node's verification result, and return whether its latest result since it started was a pass.

@@ -51,7 +51,7 @@ PURE = [
         "hosting.prompts.": "board history time_left",
         "hosting.reports.": "spare_report",
         "chain.": "context messages steps recovery request transcript guide",
-        "chain.copies.": "messages placement pacing catalog",
+        "chain.copies.": "messages placement catalog",
         "chain.drafts.": "guesses head_drafts lookup pass_costs pipeline",
         "chain.embeddings.": "spread",
         "chain.entry.": "request_limit session timing replicas outages attempts contacts handover hop_caches request_clock "
@@ -82,7 +82,7 @@ PURE = [
         "inference.worker.": "scheduler threads drafting copy_pieces",
         "inference.worker.calls.": "framing",
         "inference.worker.kv.": "copy_store ledger pool_limit prefix_cache quotes sessions",
-        "links.": "backoff black_holes frame flow_control multiplex interface codec fault",
+        "links.": "backoff black_holes frame flow_control pacing multiplex interface codec fault",
         "models.": "modelfile dtypes",
         "models.eviction.": "gate",
         "models.quantize.": "mixtures",

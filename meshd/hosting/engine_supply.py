@@ -210,6 +210,7 @@ class EngineSupply:
         path = trio.Path(_downloads().folder / ArchiveWanted.read_untrusted(message).sha256)
         if not self._sending.available_tokens:
             raise NotReady("this node is sending its archive to others")
+        stream.deprioritise()
         try:
             async with self._sending, await path.open("rb") as file:
                 with contextlib.suppress(trio.TooSlowError):

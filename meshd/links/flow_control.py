@@ -6,6 +6,8 @@ priorities are:
 1. Link-level frames and WINDOW frames.
 2. Small frames, such as a decode step.
 3. Bulk frames, round-robin by stream. To avoid starvation, one is sent after every `BULK_EVERY` small frames.
+
+The frames of background streams are taken separately, at the rate that `pacing.py` chooses.
 """
 
 from __future__ import annotations
@@ -141,12 +143,13 @@ class DownloadPace:
 class _SendQueue:
     """One stream's send queue."""
 
-    __slots__ = ("frames", "queued_bytes", "window")
+    __slots__ = ("frames", "is_background", "queued_bytes", "window")
 
     def __init__(self) -> None:
         self.frames: deque[tuple[int, Head | Data | Fin | Err]] = deque()  # Each entry is (cost, frame).
         self.window = SendWindow()
         self.queued_bytes = 0
+        self.is_background = False
 
     def next_cost(self) -> int | None:
         """Return the flow-control cost of the next frame, or None if no frame can be sent now.
@@ -158,10 +161,10 @@ class _SendQueue:
         cost = self.frames[0][0]
         return cost if self.window.open_for(min(cost, MAX_DATA_BYTES)) else None
 
-    def pop(self) -> Head | Data | Fin | Err:
-        """Take the next frame, or as much of it as the credit allows."""
+    def pop(self, max_bytes: int) -> Head | Data | Fin | Err:
+        """Take the next frame, or as much of it as the credit and `max_bytes` allow."""
         cost, frame = self.frames.popleft()
-        credit = self.window.credit_bytes
+        credit = min(self.window.credit_bytes, max_bytes)
         if cost > credit and isinstance(frame, Data):
             payload = memoryview(frame.payload)
             self.frames.appendleft((cost - credit, Data(frame.stream, payload[credit:])))
@@ -175,7 +178,7 @@ class _SendQueue:
 class Outbox:
     """The priority queue of outgoing frames."""
 
-    __slots__ = ("_bulk", "_control", "_queues", "_small", "_small_run")
+    __slots__ = ("_background", "_bulk", "_control", "_queues", "_small", "_small_run")
 
     def __init__(self) -> None:
         self._control: deque[Ping | Pong | Goaway | Window | Cancel | Err] = deque()
@@ -183,6 +186,7 @@ class Outbox:
         # This ordered set holds the streams whose next frame is small and has credit, in round-robin order.
         self._small: dict[int, None] = {}
         self._bulk: dict[int, None] = {}
+        self._background: dict[int, None] = {}
         self._small_run = 0
 
     def open(self, stream: int) -> None:
@@ -193,6 +197,11 @@ class Outbox:
         """Remove a stream and discard its queued frames. Unknown streams are ignored."""
         self._queues.pop(stream, None)
         self._unlist(stream)
+
+    def deprioritise(self, stream: int) -> None:
+        """Make a stream a background stream, unless it is closed."""
+        if (queue := self._queues.get(stream)) is not None:
+            queue.is_background = True
 
     def control(self, frame: Ping | Pong | Goaway | Window | Cancel | Err) -> None:
         """Queue a control frame, which bypasses credit and stream queues."""
@@ -226,7 +235,7 @@ class Outbox:
         return len(self._control)
 
     def __bool__(self) -> bool:
-        """Whether a frame is ready to be sent."""
+        """Whether `pop` has a frame."""
         return bool(self._control or self._small or self._bulk)
 
     def pop(self) -> Frame | None:
@@ -234,10 +243,20 @@ class Outbox:
         if self._control:
             return self._control.popleft()
         stream = self._turn()
-        if stream is None:
-            return None
+        return None if stream is None else self._take(stream, MAX_CREDIT_BYTES)
+
+    @property
+    def has_background(self) -> bool:
+        """Whether `pop_background` has a frame."""
+        return bool(self._background)
+
+    def pop_background(self, max_bytes: int) -> Frame | None:
+        """Remove and return the next frame of a background stream, with at most `max_bytes` of data."""
+        return self._take(next(iter(self._background)), max_bytes) if self._background else None
+
+    def _take(self, stream: int, max_bytes: int) -> Frame:
         queue = self._queues[stream]
-        frame = queue.pop()
+        frame = queue.pop(max_bytes)
         self._unlist(stream)
         if queue.frames:
             self._list(stream, queue)
@@ -252,9 +271,14 @@ class Outbox:
 
     def _list(self, stream: int, queue: _SendQueue) -> None:
         cost = queue.next_cost()
-        if cost is not None:
+        if cost is None:
+            return
+        if queue.is_background:
+            self._background[stream] = None
+        else:
             (self._small if cost <= SMALL_BYTES else self._bulk)[stream] = None
 
     def _unlist(self, stream: int) -> None:
         self._small.pop(stream, None)
         self._bulk.pop(stream, None)
+        self._background.pop(stream, None)

@@ -68,6 +68,14 @@ class Stream(Protocol):
         """Try to send without blocking. If this returns False, call `send`, which waits or raises the stream's error."""
         ...
 
+    def deprioritise(self) -> None:
+        """Send later messages as a background transfer, which yields to requests (`pacing.py`)."""
+        ...
+
+    def background_bytes_per_s(self) -> float:
+        """Return the rate that background transfers to the peer can expect, or infinity if no request limits it."""
+        ...
+
     async def receive(self) -> Message | None:
         """Return the next message, or None once the peer has half-closed the stream. Raises LinkLost or the peer's error."""
         ...

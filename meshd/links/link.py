@@ -44,12 +44,15 @@ from meshd.links.multiplex import (
     StreamFailed,
     StreamOpened,
 )
+from meshd.links.pacing import Pacer
 from meshd.links.stream import PeerStream
 from meshd.links.transport import ClosedTransport, transport_of
 from meshd.vocabulary import NodeId
 
 # A connection remembers the send times of at most this many unanswered pings.
 MAX_TRACKED_PINGS: Final = 8
+# A pong has this key if its sender takes part in a request. Older releases neither send nor read it.
+_BUSY_FIELD: Final = "busy"
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +93,7 @@ class PeerLink:
         accept: Callable[[PeerStream], None],
         early: Iterable[Event] = (),
         timing: LinkTiming | None = None,
+        is_busy: Callable[[], bool] = lambda: False,
     ) -> None:
         self.run_id = run_id  # This identifies the peer's process, so that a restart can be detected.
         # The peer's process sends this same secret on all its connections to this node, which shows that they belong
@@ -113,6 +117,9 @@ class PeerLink:
         self._accept = accept  # This callback receives each stream that the peer opens.
         self._early = list(early)  # These events arrived together with the handshake.
         self._timing = timing or LinkTiming()
+        self._is_busy = is_busy
+        self._pacer = Pacer()
+        self._burst_timer = trio.CancelScope()  # Its deadline wakes the writer task for the next background burst.
         self._streams: dict[int, PeerStream] = {}
         self._last_heard = trio.current_time()
         self._rtt_ms: float | None = None
@@ -302,14 +309,17 @@ class PeerLink:
             self.close(self._goaway or "reset")
 
     async def _write(self) -> None:
-        """Drain the transport after partial writes."""
+        """Drain the transport after partial writes, and send background data when it is due."""
         try:
             while True:
                 while self._transport.pending:
                     await self._transport.drain()
                     self.flush()
                 self.senders.unpark_all()
-                await self._output.park()
+                with self._burst_timer:
+                    await self._output.park()
+                self._burst_timer = trio.CancelScope()
+                self.flush()
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             self.close(self._goaway or "reset")
 
@@ -337,6 +347,10 @@ class PeerLink:
             self.close("silent")
 
     def _ping(self) -> None:
+        self._queue_ping()
+        self.flush()
+
+    def _queue_ping(self) -> int:
         self._nonce += 1
         self._sent_at[self._nonce] = trio.current_time()
         if len(self._sent_at) > MAX_TRACKED_PINGS:
@@ -344,11 +358,12 @@ class PeerLink:
             # stall is measured.
             del self._sent_at[self._nonce - 1]
         self.mux.ping(self._nonce)
-        self.flush()
+        return self._nonce
 
     def flush(self) -> None:
         """Write sendable frames until the transport is full."""
-        if self.mux.has_output and self._reason is None and not CORK.holds(self.flush):
+        has_data = self.mux.has_output or self.mux.has_background
+        if has_data and self._reason is None and not CORK.holds(self.flush):
             self._push()
             self.prune()
             if self.senders:
@@ -356,15 +371,48 @@ class PeerLink:
 
     def _push(self) -> None:
         try:
-            while self.mux.has_output and not self._transport.pending:
-                data = self.mux.next_bytes()
-                if len(data) > SAFE_BYTES:
-                    self._record_large_write(len(data))
-                self._transport.write(data)
+            while not self._transport.pending:
+                if self.mux.has_output:
+                    self._transport.write(self._next_bytes())
+                has_written = self.mux.has_background and self._write_background()
+                if not (has_written or self.mux.has_output):
+                    break
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             self.close(self._goaway or "reset")
         if self._transport.pending:
             self._output.unpark()
+
+    def background_bytes_per_s(self) -> float:
+        """Return the rate that background streams can expect, or infinity if no request limits it."""
+        now = trio.current_time()
+        if self._is_busy():
+            self._pacer.note_request(now)
+        return self._pacer.bytes_per_s(now)
+
+    def _write_background(self) -> bool:
+        """Write one burst of background data if the pacer allows it, and return whether it did."""
+        now = trio.current_time()
+        pacer = self._pacer
+        if self._is_busy():
+            pacer.note_request(now)
+        if pacer.is_idle(now):
+            self._transport.write(self._next_bytes(background=True))
+            if not self._sent_at:
+                self._queue_ping()  # The pong tells whether the peer is still idle.
+            return True
+        if now < pacer.next_burst_at:
+            self._burst_timer.deadline = pacer.next_burst_at
+            return False
+        burst = b"" if pacer.needs_baseline else self._next_bytes(pacer.burst_bytes, background=True)
+        pacer.sent(self._queue_ping(), len(burst), now)
+        self._transport.write(burst + self._next_bytes())
+        return True
+
+    def _next_bytes(self, limit_bytes: int | None = None, *, background: bool = False) -> bytes:
+        data = self.mux.next_bytes(limit_bytes, background=background)
+        if len(data) > SAFE_BYTES:
+            self._record_large_write(len(data))
+        return data
 
     def _record_large_write(self, size_bytes: int) -> None:
         if self._unconfirmed is None:
@@ -398,15 +446,19 @@ class PeerLink:
             case Cancelled(stream) if stream in self._streams:
                 self._streams[stream].break_off(StreamCancelled(f"{self._peer[:8]} cancelled the stream"))
             case Pinged(nonce):
-                self.mux.pong(nonce, {})
-            case Ponged(nonce):
-                self._on_pong(nonce)
+                self.mux.pong(nonce, {_BUSY_FIELD: True} if self._is_busy() else {})
+            case Ponged(nonce, state):
+                self._on_pong(nonce, is_peer_busy=_BUSY_FIELD in state)
             case GoingAway(reason):
                 self._goaway = reason
             case _:
                 pass  # Events for unknown streams are ignored.
 
-    def _on_pong(self, nonce: int) -> None:
+    def _on_pong(self, nonce: int, *, is_peer_busy: bool) -> None:
+        now = trio.current_time()
+        self._pacer.acked(nonce, now)
+        if is_peer_busy:
+            self._pacer.note_request(now)
         if (write := self._unconfirmed) is not None and nonce > write.last_ping:
             self._unconfirmed = None
             if self.when_delivered is not None:
@@ -414,7 +466,7 @@ class PeerLink:
         sent_at = self._sent_at.get(nonce)
         self._sent_at = {later: at for later, at in self._sent_at.items() if later > nonce}
         if sent_at is not None:
-            sample_s = trio.current_time() - sent_at
+            sample_s = now - sent_at
             self.least_rtt_s = sample_s if self.least_rtt_s is None else min(sample_s, self.least_rtt_s)
             sample_ms = sample_s * 1000
             self._rtt_ms = sample_ms if self._rtt_ms is None else 0.75 * self._rtt_ms + 0.25 * sample_ms

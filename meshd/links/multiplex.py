@@ -275,6 +275,10 @@ class Multiplexer:
             if state.announced:
                 self._outbox.control(Cancel(stream))
 
+    def deprioritise(self, stream: int) -> None:
+        """Make a stream's later frames background data, which `next_bytes` returns only on request."""
+        self._outbox.deprioritise(stream)
+
     def ping(self, nonce: int) -> None:
         self._outbox.control(Ping(nonce))
 
@@ -298,15 +302,21 @@ class Multiplexer:
         """Whether there are bytes that may be written now."""
         return bool(self._outbox)
 
-    def next_bytes(self, limit_bytes: int | None = None) -> bytes:
+    @property
+    def has_background(self) -> bool:
+        """Whether background data is ready to be written."""
+        return self._outbox.has_background
+
+    def next_bytes(self, limit_bytes: int | None = None, *, background: bool = False) -> bytes:
         """Return the next encoded frames to write, or empty bytes if none can be sent now.
 
         Whole frames are added until they reach `limit_bytes`, which defaults to the maximum size of a DATA frame.
+        Background data is split to fit that limit.
         """
         buffers: list[bytes | bytearray | memoryview] = []
         size = 0
-        while size < (limit_bytes or self._data_bytes):
-            frame = self._outbox.pop()
+        while (left_bytes := (limit_bytes or self._data_bytes) - size) > 0:
+            frame = self._outbox.pop_background(left_bytes) if background else self._outbox.pop()
             if frame is None:
                 break
             for buffer in encode(frame):

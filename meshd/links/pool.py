@@ -102,6 +102,8 @@ class LinkPool:
         self._black_holes = BlackHoleDetector()
         # This hook can take over an inbound connection before the handshake, and returns True if it did.
         self.divert: Callable[[trio.SocketStream], Awaitable[bool]] | None = None
+        # This hook returns whether the node takes part in a request, to which background transfers must yield.
+        self.is_busy: Callable[[], bool] = lambda: False
         self._settings = settings or PoolSettings()
         self._handshake = LinkHandshake(
             node_id, security, say_hello=say_hello, on_hello=on_hello, is_lost=self._is_lost, barred=barred
@@ -405,6 +407,7 @@ class LinkPool:
             accept=self._offer,
             early=guest.greeting.early,
             timing=self._settings.timing,
+            is_busy=self.is_busy,
         )
 
     def _note_way(self, node_id: NodeId) -> None:

@@ -40,6 +40,8 @@ class Carrier(Protocol):
         """The wait queue for senders that are blocked by backpressure."""
         ...
 
+    def background_bytes_per_s(self) -> float: ...
+
     def flush(self) -> None:
         """Write sendable frames until the transport is full."""
         ...
@@ -118,6 +120,12 @@ class PeerStream:
         link.mux.send(self.id, message)
         link.flush()
         return True
+
+    def deprioritise(self) -> None:
+        self._link.mux.deprioritise(self.id)
+
+    def background_bytes_per_s(self) -> float:
+        return self._link.background_bytes_per_s()
 
     async def receive(self) -> Message | None:
         """Return the next message, or None after the peer's END.

@@ -32,6 +32,7 @@ from meshd.links.identity.mesh_key import KeyRing
 from meshd.links.identity.node_key import Identity
 from meshd.links.interface import Links
 from meshd.links.pool import LinkPool
+from meshd.node.bandwidth import BandwidthMeter
 from meshd.node.clones import keeps_identity_untrusted
 from meshd.node.join_check import JoinCheck
 from meshd.node.listen import Sockets, guards_of
@@ -150,12 +151,14 @@ class Network:
             partial(survey, sockets.mesh) if "mdns" in self._channels else None,
         )
 
-    async def start(self, nursery: trio.Nursery) -> None:
-        """Start listening and gossiping."""
+    async def start(self, nursery: trio.Nursery, is_busy: Callable[[], bool]) -> None:
+        """Start listening and gossiping. ``is_busy`` returns whether this node takes part in a request."""
+        self.links.is_busy = is_busy
         await nursery.start(self.links.run, self._sockets.links)
         await nursery.start(self.gossip.run)
         if self.ring is not None:
             nursery.start_soon(watch_key, self._config.mesh_key_path, self.ring, self._on_key, self._log)
+        nursery.start_soon(BandwidthMeter(self._roster, self.links, is_busy).run)
         nursery.start_soon(self.remote.run)
         nursery.start_soon(self.home_check.run)
         nursery.start_soon(watch_block_list, self.links, self.barred, self._log)

@@ -224,6 +224,12 @@ class FakeStream:
         """Everything takes time here."""
         return False
 
+    def deprioritise(self) -> None:
+        """These links have no bottleneck to share."""
+
+    def background_bytes_per_s(self) -> float:
+        return float("inf")
+
     async def receive(self) -> Message | None:
         item = await self._take.receive()
         if isinstance(item, Exception):

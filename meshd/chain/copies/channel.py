@@ -1,4 +1,4 @@
-"""Transmits exported KV state to one peer, as fragments whose size and rate `pacing.py` chooses."""
+"""Transmits exported KV state to one peer, in fragments, as a background transfer."""
 
 from __future__ import annotations
 
@@ -9,88 +9,69 @@ from typing import Final
 
 import trio
 
-from meshd.chain.copies.messages import Ack, Fragment
-from meshd.chain.copies.pacing import FULL_FRAGMENT_BYTES, Pacer, RateLimit
+from meshd.chain.copies.messages import MAX_FRAGMENT_BYTES, Ack, Fragment
 from meshd.errors import PeerError
 from meshd.links.interface import Stream
 
 # The sender waits this long for an acknowledgement. The timeout is long because the standby's engine stores incoming
 # data only between its own forward passes.
 ACK_TIMEOUT_S: Final = 20.0
-_MAX_UNACKED_FRAGMENTS: Final = 16
+_FRAGMENT_BYTES: Final = MAX_FRAGMENT_BYTES // 2
+# Under a bandwidth limit, a fragment holds the data of this interval.
+_LIMITED_FRAGMENT_S: Final = 0.05
+_MAX_UNACKED_FRAGMENTS: Final = 8
+
+
+class RateLimit:
+    """The bandwidth limit (``--copy-mbit``) for KV cache replication to all peers together."""
+
+    def __init__(self, mbit: float | None) -> None:
+        self.bytes_per_s = math.inf if mbit is None else mbit * 125_000
+        self._free_at = -math.inf
+
+    def book(self, size: int, now: float) -> float:
+        """Charge ``size`` bytes to the bandwidth limit, and return the earliest time at which the next send may start."""
+        self._free_at = max(self._free_at, now) + size / self.bytes_per_s
+        return self._free_at
 
 
 class PeerChannel:
-    """The rate control for KV replication to one peer. Sessions share it, and hold `turn` while they send.
+    """The path of KV replication to one peer. Sessions share it, and hold `turn` while they send."""
 
-    ``is_idle`` returns whether this node runs no request.
-    """
-
-    def __init__(self, limit: RateLimit, counters: Counter[str], is_idle: Callable[[], bool]) -> None:
+    def __init__(self, limit: RateLimit, counters: Counter[str]) -> None:
         self.turn = trio.StrictFIFOLock()
-        self.is_near = False  # This is True if the peer is at the same site.
-        self._pacer = Pacer()
         self._limit = limit
         self._counters = counters
-        self._is_idle = is_idle
         self._next_at = 0.0
-        # The next fragment may leave at this earlier time if all fragments have been acknowledged.
-        self._next_if_acked_at = 0.0
-
-    @property
-    def bytes_per_s(self) -> float:
-        """The highest rate at which the channel currently sends."""
-        paced = math.inf if self._is_unpaced else max(self._pacer.bytes_per_s, self._pacer.min_bytes_per_s)
-        return min(paced, self._limit.bytes_per_s)
-
-    @property
-    def _is_unpaced(self) -> bool:
-        """Whether to skip pacing: the peer is at this site, no limit is set, and no request could be delayed."""
-        return self.is_near and self._is_idle() and self._limit.bytes_per_s == math.inf
 
     async def send(self, stream: Stream, piece: bytes, finish: Callable[[bytes], Fragment]) -> Ack:
         """Send a piece, and return the acknowledgement that it is stored. ``finish`` builds its last fragment."""
-        rest = await self._send_all_but_last(stream, memoryview(piece))
-        await self._send_fragment(stream, finish(rest))
+        stream.deprioritise()
+        size = int(min(_FRAGMENT_BYTES, self._limit.bytes_per_s * _LIMITED_FRAGMENT_S))
+        rest = memoryview(piece)
+        unacked = 0
+        while len(rest) > size:
+            await self._send_fragment(stream, Fragment(bytes(rest[:size])))
+            rest = rest[size:]
+            unacked += 1
+            # Without pacing, a new request would queue behind every fragment in flight.
+            is_paced = math.isfinite(stream.background_bytes_per_s())
+            while unacked >= (_MAX_UNACKED_FRAGMENTS if is_paced else 1):
+                await receive_ack(stream)
+                unacked -= 1
+        await self._send_fragment(stream, finish(bytes(rest)))
+        for _ in range(unacked):
+            await receive_ack(stream)
         return await receive_ack(stream)
 
-    async def _send_all_but_last(self, stream: Stream, piece: memoryview) -> bytes:
-        """Send a piece as rate-limited fragments, and return the last fragment unsent.
-
-        The standby acknowledges the last fragment only after its engine has stored the piece, so that acknowledgement
-        cannot be used to measure the link's delay.
-        """
-        unacked: list[tuple[int, float]] = []  # Each item is a fragment's size and send time.
-        while len(piece) > (size := self._pacer.fragment_bytes) or unacked:
-            if not unacked and self._is_unpaced:
-                if len(piece) <= FULL_FRAGMENT_BYTES:
-                    break
-                sent_at = await self._send_fragment(stream, Fragment(bytes(piece[:FULL_FRAGMENT_BYTES])))
-                await receive_ack(stream)
-                self._pacer.carried(FULL_FRAGMENT_BYTES, sent_at, trio.current_time())
-                piece = piece[FULL_FRAGMENT_BYTES:]
-                continue
-            may_send = len(piece) > size and len(unacked) < _MAX_UNACKED_FRAGMENTS and not self._is_unpaced
-            if unacked:
-                with trio.move_on_at(self._next_at if may_send else math.inf):
-                    await receive_ack(stream)
-                    self._pacer.acked(*unacked.pop(0), trio.current_time())
-                    continue
-            unacked.append((size, await self._send_fragment(stream, Fragment(bytes(piece[:size])))))
-            piece = piece[size:]
-        return bytes(piece)
-
-    async def _send_fragment(self, stream: Stream, fragment: Fragment) -> float:
-        """Send a fragment as soon as pacing allows, and return the send time."""
-        await trio.sleep_until(self._next_if_acked_at)
-        now = trio.current_time()
+    async def _send_fragment(self, stream: Stream, fragment: Fragment) -> None:
+        if self._next_at > trio.current_time():
+            await trio.sleep_until(self._next_at)
         size = len(fragment.data)
-        self._next_if_acked_at = max(now + size / self.bytes_per_s, self._limit.book(size, now))
-        self._next_at = max(now + size / self._pacer.bytes_per_s, self._next_if_acked_at)
+        self._next_at = self._limit.book(size, trio.current_time())
         with trio.fail_after(ACK_TIMEOUT_S):
             await stream.send(fragment.message())
         self._counters["copy_sent_bytes"] += size
-        return now
 
 
 async def receive_ack(stream: Stream) -> Ack:

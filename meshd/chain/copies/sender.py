@@ -22,9 +22,8 @@ from typing import Final
 import trio
 from msgspec import structs
 
-from meshd.chain.copies.channel import PeerChannel, receive_ack
+from meshd.chain.copies.channel import PeerChannel, RateLimit, receive_ack
 from meshd.chain.copies.messages import CopyOffer, Fragment
-from meshd.chain.copies.pacing import RateLimit
 from meshd.chain.copies.placement import standbys
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.copies.snapshots import (
@@ -186,7 +185,7 @@ class CopySender:
         # While the cached KV state of a finished stage is being exported through a temporary engine session, this
         # refers to that stage.
         self._reopened: HopSession | None = None
-        self._channels = defaultdict[NodeId, PeerChannel](partial(PeerChannel, self.limit, counters, lambda: not hops))
+        self._channels = defaultdict[NodeId, PeerChannel](partial(PeerChannel, self.limit, counters))
         self._nursery: trio.Nursery | None = None
         hops.ended.subscribe(self._ended)
         roster.changed.subscribe(self._room_changed)
@@ -533,7 +532,7 @@ class CopySender:
 
         async with channel.turn:
             if not one.unread_rows or engine.info.from_disk:
-                size = partial(_piece_bytes, channel, SNAPSHOT_PIECE_BYTES)
+                size = partial(_piece_bytes, feed, self.limit, SNAPSHOT_PIECE_BYTES)
                 return await export_snapshot(
                     engine, hop.session, hop.layers, standby.layers, put, position=position, most_bytes=size
                 )
@@ -584,7 +583,6 @@ class CopySender:
         """Open the stream to a standby or, if it is open, send the next piece of KV state."""
         hop = one.hop
         if feed.stream is None:
-            self._channels[standby.node_id].is_near = not self._roster.directory.far_ms(standby.node_id)
             link = await self._links.get(standby.node_id)
             feed.transcript_sent = hop.transcript.end
             feed.stream = await link.open(
@@ -596,9 +594,9 @@ class CopySender:
             return
         channel = self._channels[standby.node_id]
         async with channel.turn:
-            size = _piece_bytes(channel, PIECE_BYTES[1])
+            size = _piece_bytes(feed, self.limit, PIECE_BYTES[1])
             if one.unread_rows:
-                size = _piece_bytes(channel, _PREFILL_PIECE_BYTES, _PREFILL_PIECE_STEPS * one.step_s)
+                size = _piece_bytes(feed, self.limit, _PREFILL_PIECE_BYTES, _PREFILL_PIECE_STEPS * one.step_s)
             # Keep the exported chunks small, except in three cases. During prefill, the engine exports only once per
             # prompt chunk. A snapshot, or a migration from disk to memory, cannot proceed until all tokens are
             # replicated. A standby that runs from disk has a fixed cost for every chunk that it receives.
@@ -644,9 +642,10 @@ class CopySender:
         return structs.replace(hop.transcript, foreign=self._roster.self_id)
 
 
-def _piece_bytes(channel: PeerChannel, most: int, transfer_s: float = 0.0) -> int:
+def _piece_bytes(feed: _StandbyStream, limit: RateLimit, most: int, transfer_s: float = 0.0) -> int:
     """Return the size of a chunk that takes ``transfer_s`` to transmit, or `_PIECE_TRANSFER_S` if that is longer."""
-    return int(min(most, max(PIECE_BYTES[0], channel.bytes_per_s * max(transfer_s, _PIECE_TRANSFER_S))))
+    bytes_per_s = min(limit.bytes_per_s, feed.stream.background_bytes_per_s()) if feed.stream else 0.0
+    return int(min(most, max(PIECE_BYTES[0], bytes_per_s * max(transfer_s, _PIECE_TRANSFER_S))))
 
 
 def _close(one: _ReplicatedHop, standby: Hop) -> None:

@@ -22,7 +22,7 @@ import trio
 from msgspec import structs
 
 from meshd.chain.copies.catalog import Catalog, CopyRecord, matches
-from meshd.chain.copies.pacing import RateLimit
+from meshd.chain.copies.channel import RateLimit
 from meshd.chain.copies.placement import KvLocation, compatible, cover
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.copies.snapshots import export_snapshot, snapshot_position

@@ -213,6 +213,7 @@ class ShareServer:
             at += len(data)
 
     async def _give(self, stream: Stream, index: int, at: int, data: bytes) -> None:
+        stream.deprioritise()
         await _send(stream, FilePiece(index, at, data).message())
         self.sent_bytes += len(data)
 

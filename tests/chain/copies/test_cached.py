@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 import trio
 
-from meshd.chain.copies.pacing import Pacer
 from meshd.errors import Busy
 from tests.chain.copies.rooms import BACK, FRONT, computed, room_of, virtual
 from tests.chain.turns import pinned, said, turn
@@ -79,13 +78,6 @@ async def test_a_prompt_that_is_no_chat_is_copied_to_its_end():
     async with room_of(FRONT, BACK, BACK, mbit=0.4) as room:
         history = await first_turn(room, LONG[:-30], answers=None)
         assert 0 < await replayed(room, history, answers=None) <= MOST_REPLAYED
-
-
-@virtual
-async def test_an_idle_stage_catches_up_although_its_pacer_has_slowed_to_a_crawl(monkeypatch):
-    monkeypatch.setattr(Pacer, "bytes_per_s", 2000.0)
-    async with room_of(FRONT, BACK, BACK) as room:
-        assert 0 < await replayed(room, await first_turn(room)) <= MOST_REPLAYED
 
 
 @virtual

@@ -1,58 +1,44 @@
 """Replication over a link of limited bandwidth, in virtual time."""
 
-from collections import Counter, deque
+from collections import Counter
 from random import Random
 
 import pytest
 import trio
 
-from meshd.chain.copies.channel import PeerChannel
+from meshd.chain.copies.channel import PeerChannel, RateLimit
 from meshd.chain.copies.messages import Ack, Fragment
-from meshd.chain.copies.pacing import TARGET_DELAY_S, RateLimit
+from meshd.links.interface import Message
 from tests.chain.copies.rooms import virtual
-
-RTT_S = 0.001
-
-
-class Bottleneck:
-    """A stream through a queue, to a standby whose CPU delays ``late_fraction`` of its acknowledgements.
-
-    ``delay_integral`` is the queueing delay that other traffic would see, integrated over time.
-    """
-
-    def __init__(self, bytes_per_s, late_fraction):
-        self._bytes_per_s = bytes_per_s
-        self._late_fraction = late_fraction
-        self._rng = Random(1)
-        self._acks = deque()
-        self._free_at = 0.0
-        self.delay_integral = 0.0
-
-    async def send(self, message):
-        now = trio.current_time()
-        queued_s = max(0.0, self._free_at - now)
-        transmit_s = len(Fragment.read_untrusted(message).data) / self._bytes_per_s
-        self.delay_integral += transmit_s * (queued_s + transmit_s / 2)
-        self._free_at = now + queued_s + transmit_s
-        late_s = self._rng.uniform(0.005, 0.015) if self._rng.random() < self._late_fraction else 0.0
-        self._acks.append(self._free_at + RTT_S + late_s)
-
-    async def receive(self):
-        await trio.sleep_until(self._acks[0])
-        self._acks.popleft()
-        return Ack(0).message()
+from tests.links.link_pair import Ends, Radio
 
 
 @pytest.mark.parametrize("mbit", [10, 100])
 @pytest.mark.parametrize("late_fraction", [0.0, 0.85])
 @virtual
 async def test_replication_neither_starves_nor_fills_the_queue_of_a_slow_link(mbit, late_fraction):
+    received = bytearray()
+
+    async def standby(stream):
+        while message := await stream.receive():
+            received.extend(Fragment.read_untrusted(message).data)
+            await stream.send(Ack(len(received) // len(piece)).message())
+
+    rng = Random(1)
     bytes_per_s = mbit * 125_000
-    link = Bottleneck(bytes_per_s, late_fraction)
-    channel = PeerChannel(RateLimit(None), Counter(), lambda: False)
-    for _ in range(8):
-        await channel.send(link, bytes(bytes_per_s // 4), Fragment)
+    piece = rng.randbytes(bytes_per_s // 4)
+    near, far = Radio.pair(bytes_per_s, 0.001)
+    far.jitter_s = lambda: rng.uniform(0.005, 0.015) if rng.random() < late_fraction else 0.0
+    async with trio.open_nursery() as nursery:
+        ends = Ends(nursery, near, far, standby)
+        ends.busy.add("dialler")
+        stream = await ends.dialler.open(Message("offer"))
+        channel = PeerChannel(RateLimit(None), Counter())
+        for count in range(1, 9):
+            assert await channel.send(stream, piece, Fragment) == Ack(count)
+        nursery.cancel_scope.cancel()
     elapsed_s = trio.current_time()
     utilisation = 2 / elapsed_s
-    assert utilisation > 0.1
-    assert link.delay_integral / elapsed_s < TARGET_DELAY_S / 2
+    assert received == 8 * piece
+    assert utilisation > 0.25
+    assert near.delay_integral / elapsed_s < 0.002

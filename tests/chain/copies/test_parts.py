@@ -1,15 +1,13 @@
-"""The pure parts: transcripts, placement, pacing, and the checks of a piece."""
+"""The pure parts: transcripts, placement, and the checks of a piece."""
 
 import contextlib
 import hashlib
-from collections import Counter, deque
-from random import Random
+from collections import Counter
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.chain.copies.pacing import Pacer
 from meshd.chain.copies.placement import standbys
 from meshd.chain.steps import pack_ids
 from meshd.chain.transcript import Transcript
@@ -70,37 +68,6 @@ def test_copies_spread_evenly_over_the_fit_replicas_and_stay():
 
     assert spread(()) == {node_id(number): pytest.approx(250, abs=50) for number in range(1, 5)}
     assert spread({node_id(2)}) == {node_id(2): 1000}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("mbit", "rtt_s", "jitter_s"),
-    [(10, 0.02, 0.0), (10, 0.04, 0.001), (100, 0.004, 0.003), (500, 0.0005, 0.0), (2500, 0.0005, 0.0)],
-)
-def test_the_pacer_uses_a_link_without_filling_its_queue(mbit, rtt_s, jitter_s):
-    pacer, rng, acks, free_at, waits, sent, seconds = Pacer(), Random(1), deque(), 0.0, [], 0, 200
-    now = 0.0
-    while now < seconds:
-        while acks and acks[0][2] <= now:
-            pacer.acked(*acks.popleft())
-        waits.append(max(0.0, free_at - now))
-        free_at, sent = max(free_at, now) + pacer.fragment_bytes / (mbit * 125_000), sent + pacer.fragment_bytes
-        acks.append((pacer.fragment_bytes, now, free_at + rtt_s + jitter_s * rng.expovariate(1)))
-        now += pacer.fragment_bytes / pacer.bytes_per_s
-    assert sent > 0.3 * mbit * 125_000 * seconds
-    assert sum(waits) / len(waits) < 0.002
-
-
-@pytest.mark.parametrize(("mbit", "fragments_per_s"), [(1000, 2), (2, 125)])
-def test_busy_processors_make_fragments_rarer_only_on_a_link_that_carries_large_ones(mbit, fragments_per_s):
-    pacer = Pacer()
-    now = 0.0
-    for number in range(100):
-        size = pacer.fragment_bytes
-        waited_s = 0.02 if number % 10 else 0.0005
-        pacer.acked(size, now, now + waited_s + size / (mbit * 125_000))
-        now += 0.05
-    assert pacer.bytes_per_s / pacer.fragment_bytes == pytest.approx(fragments_per_s, rel=0.1)
 
 
 @given(st.integers(0, 70), st.binary(max_size=6), st.integers(0, 3))

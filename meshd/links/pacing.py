@@ -1,0 +1,121 @@
+"""Congestion control that lets background transfers use a link without delaying requests. This module does no I/O.
+
+While either end of a connection takes part in a request, data leaves in bursts that each occupy the bottleneck for about
+`TARGET_DELAY_S`. A ping follows every burst, and its pong is the acknowledgement. The next burst leaves once all are
+acknowledged, or after `BURST_INTERVAL_S` at the latest, so late acknowledgements cost only about half of the rate.
+
+As in LEDBAT (RFC 6817), the burst size follows the queueing delay. But that delay is not measured against the lowest
+round-trip time (RTT) ever seen, because Wi-Fi jitter or a busy CPU would then look like a queue. Instead, the sender
+lets the link drain after each round of bursts, and sends a ping without data. Only delay beyond that baseline counts.
+"""
+
+from __future__ import annotations
+
+import math
+from statistics import median
+from typing import Final
+
+TARGET_DELAY_S: Final = 0.003
+BURST_INTERVAL_S: Final = 0.007
+# Transfers may send at this rate however congested the link is, so that they never starve.
+MIN_BYTES_PER_S: Final = 64 << 10
+_FIRST_BURST_BYTES: Final = 2 << 10
+# A link that carries such bursts (350 Mbit/s) needs no gaps between them to leave room for tokens.
+_FAST_BURST_BYTES: Final = 128 << 10
+_MAX_BURST_BYTES: Final = 2 << 20
+# A round has this many bursts, which also bounds the data in flight. Rounds are shorter during slow start.
+_ROUND_BURSTS: Final = 16
+_SLOW_START_ROUND_BURSTS: Final = 6
+# After slow start, one round multiplies the burst size by a factor between these two.
+_MAX_BACKOFF: Final = 0.5
+_MAX_GROWTH: Final = 1.5
+# Pacing continues this long after a request, because the next often follows. A report of idleness is valid as long.
+LINGER_S: Final = 1.0
+
+
+class Pacer:
+    """Chooses the size and time of one connection's bursts. Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self.burst_bytes = _FIRST_BURST_BYTES
+        self._is_slow_start = True
+        self._round_bursts = _SLOW_START_ROUND_BURSTS
+        self._bursts_left = 0
+        self._sent_at = -math.inf
+        self._busy_at = -math.inf
+        self._acked_at = -math.inf
+        self._baseline_s = 0.0
+        self._unacked: dict[int, tuple[int, float]] = {}  # This maps a ping's nonce to its burst's size and send time.
+        self._samples: list[tuple[int, float]] = []  # Each item is the size and the RTT of a burst of this round.
+
+    def note_request(self, now: float) -> None:
+        """Record that one end of the connection takes part in a request."""
+        self._busy_at = now
+
+    def is_idle(self, now: float) -> bool:
+        """Return whether both ends are known to be idle, so that data needs no pacing."""
+        return self._busy_at < now - LINGER_S < self._acked_at
+
+    def bytes_per_s(self, now: float) -> float:
+        """Return the send rate to expect even if acknowledgements are late. It is infinite if no request runs."""
+        return math.inf if self._busy_at < now - LINGER_S else self.burst_bytes / BURST_INTERVAL_S
+
+    @property
+    def needs_baseline(self) -> bool:
+        """Whether the next burst must be empty, so that its ping measures the baseline."""
+        return not self._bursts_left
+
+    @property
+    def next_burst_at(self) -> float:
+        """The earliest time for the next burst. It is infinite while the link drains."""
+        if not self._unacked:
+            return -math.inf
+        interval_s = TARGET_DELAY_S if self.burst_bytes >= _FAST_BURST_BYTES else BURST_INTERVAL_S
+        return math.inf if self.needs_baseline else self._sent_at + interval_s
+
+    def sent(self, nonce: int, size_bytes: int, now: float) -> None:
+        """Record the ping that follows a burst. A size of 0 marks the baseline ping, which starts a round."""
+        self._unacked[nonce] = size_bytes, now
+        self._sent_at = now
+        if size_bytes:
+            self._bursts_left -= 1
+        else:
+            self._bursts_left = self._round_bursts
+
+    def acked(self, nonce: int, now: float) -> None:
+        """Record a pong, which may also answer a keepalive ping."""
+        self._acked_at = now
+        if nonce not in self._unacked:
+            return
+        size_bytes, sent_at = self._unacked.pop(nonce)
+        rtt_s = now - sent_at
+        if size_bytes:
+            self._samples.append((size_bytes, rtt_s))
+            return
+        if self._samples:
+            self._resize(*sorted((self._baseline_s, rtt_s)))
+        self._baseline_s = rtt_s
+        self._samples = []
+
+    def _resize(self, low_s: float, high_s: float) -> None:
+        """Adapt the burst size to the last round, given the lower and the higher of the two baselines around it."""
+        # A queue takes time to build, so only the second half of the round counts.
+        samples = self._samples[len(self._samples) // 2 :]
+        rtts_s = [rtt_s for _, rtt_s in samples]
+        # A sender with little data has not shown that the link can carry larger bursts.
+        used_bytes = max(size_bytes for size_bytes, _ in samples)
+        # Jitter delays some bursts, whereas a queue delays even the fastest.
+        queue_s = min(rtts_s) - high_s
+        self._round_bursts = _ROUND_BURSTS
+        if queue_s > TARGET_DELAY_S:
+            self._is_slow_start = False
+            # Aim below the target, because the comparison above underestimates the queue.
+            wanted_bytes = used_bytes * max(_MAX_BACKOFF, (high_s + TARGET_DELAY_S / 2) / min(rtts_s))
+        elif self._is_slow_start and queue_s < TARGET_DELAY_S / 2:
+            self._round_bursts = _SLOW_START_ROUND_BURSTS
+            wanted_bytes = max(self.burst_bytes, 2 * used_bytes)
+        else:
+            allowed_s = low_s + TARGET_DELAY_S
+            wanted_bytes = max(self.burst_bytes, used_bytes * allowed_s / max(median(rtts_s), allowed_s / _MAX_GROWTH))
+        floor_bytes = MIN_BYTES_PER_S * (BURST_INTERVAL_S + low_s / _ROUND_BURSTS)
+        self.burst_bytes = int(min(max(wanted_bytes, floor_bytes), _MAX_BURST_BYTES))
