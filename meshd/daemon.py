@@ -33,6 +33,7 @@ from meshd.api.attachments.pdf_service import PdfService
 from meshd.api.http.message import Response
 from meshd.api.http.server import HttpServer
 from meshd.api.metrics.instruments import Instruments
+from meshd.background import BackgroundScheduler
 from meshd.chain.reuse.disk import FOLDER as CACHE_FOLDER
 from meshd.chain.reuse.disk_cache import DiskCache
 from meshd.chain.routing.bandit import BanditPlanner
@@ -237,6 +238,7 @@ class Daemon:
 
         # These services belong to the node and are shared by all its models.
         self.store = ModelStore(config.store, config.state)
+        self.background = BackgroundScheduler()
         self.planner = BanditPlanner(
             explore_share=config.route_explore_share,
             weight_alpha=config.route_weight_alpha,
@@ -252,7 +254,8 @@ class Daemon:
         self.network = Network(roster, log, config=config, identity=identity, ring=ring, sockets=sockets, former=former)
         common = roster, log, self.network.links
         self.route_share = RouteShareService(roster, self.network.links, self.planner, enabled=config.route_share)
-        instruments = self._instruments = Instruments()
+        self._instruments = Instruments()
+        log.subscribe(self._instruments.event)
         self.yielding = YieldService(log, self._computing)
         memory = NodeMemory(config, wanted_back=lambda: OwnerNeed.MEMORY in self.yielding.needs)
         self.disk_cache = DiskCache(
@@ -287,6 +290,7 @@ class Daemon:
             memory=memory,
             processor=self.hosts.processor,
             disk=self.disk_cache,
+            background=self.background,
             evictor=evictor,
             planned_context=self.residency.planned_context,
         )
@@ -316,6 +320,7 @@ class Daemon:
             engines=self.engines,
             disk=self.disk_cache,
             yielding=self.yielding,
+            background=self.background,
         )
 
         # These services span the room: invites, the model list, upgrades, logs and remote commands.
@@ -330,6 +335,7 @@ class Daemon:
             http=sockets.http,
             mesh=sockets.mesh,
             reload=self._reload,
+            background=self.background,
             https=self.https,
         )
         self.network.links.divert = partial(self.network.gate.divert, partial(self.invite_api.take_from_links, nursery))
@@ -387,9 +393,6 @@ class Daemon:
         )
         self._use_keys()
         self.server = HttpServer(self.app, sockets.web, tls=self.https.acceptor if self.https else None)
-
-        self.network.rekeyed.subscribe(self._use_keys)
-        log.subscribe(instruments.event)
 
         # Inbound streams are dispatched on the kind of their first message, up to the first dot. Unlisted kinds go to
         # the model hosts.
@@ -483,6 +486,7 @@ class Daemon:
     async def run(self, notifier: Notifier) -> None:
         """Start all services and run until a stop or restart is requested. Then drain requests and leave the room."""
         nursery = self.nursery
+        self.network.rekeyed.subscribe(self._use_keys)
         await self._sweep()
         await self.network.start(nursery, self._passes_tokens)
         await nursery.start(self.hosts.observer.chain.run)

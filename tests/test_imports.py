@@ -43,7 +43,7 @@ PROMISED = [
 PURE = [
     f"meshd.{package}{module}"
     for package, names in {
-        "": "vocabulary errors directory reconnect",
+        "": "vocabulary errors directory reconnect background_policy",
         "api.attachments.": "pdf_layout blocks",
         "api.dialects.": "request reply anthropic ollama ollama_context ollama_create ollama_fields ollama_template "
         "responses",
@@ -138,7 +138,7 @@ OWN_RULES = {
 }
 # part -> the parts that it may import from, beside the common ones. "" is the version.
 COMMON = {"", "vocabulary", "errors", "user_text", "node_names", "fair_queue", "signals", "system", "status"}
-COMMON |= {"dtypes", "sizes", "staging", "ticks"}
+COMMON |= {"dtypes", "sizes", "staging", "background", "background_policy", "ticks"}
 SEAMS = {"directory", "eventlog", "reconnect"}
 ALLOWED = {
     "links": {"identity"},

@@ -9,10 +9,12 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import Final
 
 import trio
 
+from meshd.background_policy import Activity
 from meshd.chain.drafts.guesses import DraftSource
 from meshd.chain.entry.entry import Entry, EntryParts
 from meshd.chain.entry.entry_log import EntryLog
@@ -29,6 +31,7 @@ from meshd.directory import Roster
 from meshd.eventlog import EventLog
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
+from meshd.signals import Signal
 from meshd.vocabulary import ModelSpec, NodeId, SessionId
 
 # By default, a node accepts at most this many concurrent requests from its own clients.
@@ -97,6 +100,8 @@ class ChainService:
         )
         self.requests, self.steps, self.hops = self._entry.requests, self._relay.steps, self._relay.hops
         self.hops.has_other_kv_type = roster.has_other_kv_type
+        self._report = partial(served.background.report, self)
+        self.hops.resized.subscribe(lambda: self._report(Activity.COMPUTE if self.hops else Activity.NONE))
 
     def use(self, states: StateSource) -> None:
         """Set the source from which hops get cached KV state instead of computing it again."""
@@ -106,11 +111,15 @@ class ChainService:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the service until cancelled. ``task_status`` is signalled once requests can be accepted."""
-        async with trio.open_nursery() as nursery:
-            await nursery.start(self._streams.run)
-            await nursery.start(self._relay.run, self._streams)
-            await nursery.start(self._entry.run, self._streams)
-            task_status.started()
+        try:
+            async with trio.open_nursery() as nursery:
+                await nursery.start(self._streams.run)
+                await nursery.start(self._relay.run, self._streams)
+                await nursery.start(self._entry.run, self._streams)
+                task_status.started()
+        finally:
+            self.hops.resized = Signal()  # The sessions that are left no longer compute.
+            self._report(Activity.NONE)
 
     def generate(self, request: GenerationRequest) -> AbstractAsyncContextManager[Events]:
         """Return a context manager that runs a request and yields its events. Exiting it cancels the request everywhere."""

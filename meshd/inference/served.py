@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
+from meshd.background import BackgroundScheduler
 from meshd.inference.engine import Engine
 from meshd.inference.supervisor import OBSERVER, StageState
 from meshd.inference.text.text import Text
@@ -38,6 +39,8 @@ class ServedModel:
     stage: StageState = OBSERVER
     claim: Loading | None = None  # This node has announced to its peers that it will load these layers.
     changed: Signal[[]] = field(default_factory=Signal)
+    # All models of a node share this scheduler.
+    background: BackgroundScheduler = field(default_factory=BackgroundScheduler)
     copies: bool = False  # This enables KV replication (``--copies``).
     splits: bool = False  # If set, the node may run just some of a request's layers although it holds all of them.
     projector: str = ""  # This holds the SHA-256 of the model's vision projector, once the file has been verified.

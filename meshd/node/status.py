@@ -18,6 +18,8 @@ from meshd.api.app import App
 from meshd.api.forward import RequestForwarder
 from meshd.api.http.message import Response
 from meshd.api.node import Forwarder
+from meshd.background import BackgroundScheduler
+from meshd.background_policy import activity_of
 from meshd.chain.context import best_route
 from meshd.chain.request import Chain
 from meshd.chain.reuse.disk_cache import DiskCache
@@ -125,6 +127,7 @@ class ThisNode:
         engines: EngineSupply,
         disk: DiskCache,
         yielding: YieldService,
+        background: BackgroundScheduler,
     ) -> None:
         self._roster, self._config, self._network, self._planner = roster, config, network, planner
         self._hosts, self.residency, self._supply, self._disk = hosts, residency, engines, disk
@@ -134,6 +137,7 @@ class ThisNode:
         self.rng: random.Random = random.SystemRandom()
         self.draining = Draining(config.drain_battery)
         self._yielding = yielding
+        self._background = background
         self._sampler = HealthSampler(network.gossip.set_health)
         yielding.changed.subscribe(self._on_yield)
         self.stopped = trio.Event()
@@ -148,6 +152,7 @@ class ThisNode:
         self._announcer = Announcer(log, self._shown_addresses, https=network.first_advert.https)
         log.label = self._label
         roster.changed.subscribe(self._clones.check)
+        roster.changed.subscribe(lambda _directory: self._report_activity())
         network.gossip.moved.subscribe(self._advertise)
         network.remote.changed.subscribe(self._advertise)
         hosts.changed.subscribe(self._advertise)
@@ -343,7 +348,12 @@ class ThisNode:
         shown = self._shown_addresses()[0]
         return "" if shown == self._network.reached_at()[0] else shown.host
 
+    def _report_activity(self) -> None:
+        loads = [host.served.stage.loading for host in self._hosts if host.served.stage.loading]
+        self._background.report(self, activity_of(self._roster.health, loads, self._roster.directory.peers))
+
     def _advertise(self) -> None:
+        self._report_activity()
         network = self._network
         first = self._hosts.first
         advert = replace(
@@ -388,6 +398,7 @@ class ThisNode:
     def _on_health(self, app: App, sampled: Health) -> Health:
         sampled = replace(sampled, disk_free_mb=self._disk_watch.free_mb)
         self._roster.health = with_work(self._with_yield(self._with_copies(sampled)), self._engines(), app.in_flight)
+        self._report_activity()
         if self.draining.sample(sampled):
             self.events.emit("drain", reason=self.draining.reason)
             self._advertise()

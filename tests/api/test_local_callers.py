@@ -97,7 +97,7 @@ def test_where_the_system_cannot_tell_the_commands_prove_themselves_with_the_loc
 
 
 def test_an_address_alone_does_not_invite_a_device():
-    invites = InviteApi(Mock(), Mock(), config=Mock(), http=Mock(), mesh=Mock(), reload=Mock())
+    invites = InviteApi(Mock(), Mock(), config=Mock(), http=Mock(), mesh=Mock(), reload=Mock(), background=Mock())
     plan = App(Rig().node(), more_routes=invites.routes()).plan
     asked = Request("POST", "/admin/invite", client="127.0.0.1", user=None)
     with pytest.raises(KeyRefused, match="cannot tell who calls"):

@@ -21,6 +21,7 @@ from trio.testing import MockClock
 
 from meshd.api.admin import invites
 from meshd.api.http.message import Request
+from meshd.background import BackgroundScheduler
 from meshd.cli.room import invited_kernels, upgrade
 from meshd.errors import EngineFailed, MeshdError
 from meshd.fleet.packages.installer import Installer
@@ -199,7 +200,9 @@ class Inviter:
         self._move_to = move_to
         places = {"http": Endpoint("0.0.0.0", 8090), "mesh": Endpoint("0.0.0.0", 8091)}
         node = Mock(models=list, directory=lambda: Mock(me=None, peers=[]))
-        self._api = invites.InviteApi(node, self.service, config=self.config, reload=Mock(), **places)
+        self._api = invites.InviteApi(
+            node, self.service, config=self.config, reload=Mock(), background=BackgroundScheduler(), **places
+        )
         monkeypatch.setattr(invites, "interfaces", lambda: [Interface("eth0", ("192.168.1.5",))])
         monkeypatch.setattr(invites, "run_job", self._run_job)
         monkeypatch.setattr("meshd.install.offer.own_offer", dict)

@@ -20,6 +20,8 @@ from meshd.api.fields import read_json
 from meshd.api.http.guards import ApiKey, Right, given_keys, key_refused
 from meshd.api.http.message import Request, Response, Writer, json_response
 from meshd.api.node import ApiNode
+from meshd.background import BackgroundScheduler
+from meshd.background_policy import BackgroundJob
 from meshd.config import Config
 from meshd.errors import BadFrame, CallerError, Conflict, Forbidden, NotFound, StateError
 from meshd.gossip.addresses import Interface, advertised, advertised_http, in_vpns, interfaces, is_literal
@@ -106,6 +108,7 @@ class InviteApi:
         http: Endpoint,
         mesh: Endpoint,
         reload: Callable[[], Config],
+        background: BackgroundScheduler,
         https: GuestHttps | None = None,
     ) -> None:
         self._node, self._invites, self._table = node, invites, invites.table
@@ -116,6 +119,7 @@ class InviteApi:
         self._keyless = invites.table.ring is None
         self._http = http
         self._https = https
+        self._background = background
         self._mesh = mesh
         self._wheel = b""
         self._offer: dict[str, bytes | Path] = {}
@@ -406,7 +410,7 @@ class InviteApi:
         if limit_s < on_demand.JOB_TIMEOUT_S:
             why = f"the invite would expire before {target.file} is compiled"
         with trio.move_on_after(limit_s):
-            async with self._compiling:
+            async with self._compiling, self._background.turn(BackgroundJob.KERNEL_BUILD, is_awaited=lambda: True):
                 if await trio.to_thread.run_sync(build.find, target) is None:
                     self._node.events.emit("invite", text=f"compiling the kernels {target.file} for a new device")
                     why = (await run_job(on_demand.command(target, offline=not self._config.may_install))).last_words

@@ -15,6 +15,7 @@ from typing import Final
 
 import trio
 
+from meshd.background_policy import Activity
 from meshd.chain.embeddings.spread import BatchScheduler, Call, InputBatch, PoolReplica
 from meshd.chain.routing.offline_holders import explained
 from meshd.directory import Member, Roster
@@ -216,7 +217,8 @@ class EmbeddingService:
             raise NotReady("this node does not hold the model now")
         self.running += 1
         try:
-            return await engine.pool(ask)
+            with self._served.background.during(Activity.COMPUTE):
+                return await engine.pool(ask)
         finally:
             self.running -= 1
 

@@ -24,6 +24,7 @@ from typing import Final
 import trio
 from msgspec import structs
 
+from meshd.background_policy import Activity
 from meshd.chain.context import AnnouncedContext, best_route
 from meshd.chain.drafts.guesses import DraftSource
 from meshd.chain.drafts.pass_costs import RowCost
@@ -254,7 +255,7 @@ class Entry:
         parts.roster.changed.subscribe(self._clear_penalties)
         self._nursery: trio.Nursery | None = None
         self._streams: SessionStreams | None = None
-        self._prewarmer = Prewarmer(parts.roster, lambda: self.in_flight > 0, self._read_only)
+        self._prewarmer = Prewarmer(parts.roster, parts.served.background, self._read_only)
         self._row_costs: defaultdict[str, RowCost] = defaultdict(RowCost)
         self.requests: Signal[[GenerationRequest, Observed]] = Signal()
         self.routed: Signal[[SessionId, PlannedRoute]] = Signal()
@@ -425,7 +426,7 @@ class Entry:
     async def _run_request(self, answer: _ResponseStream) -> None:
         """Run one request, from its first route to its last event."""
         try:
-            with answer.scope:
+            with answer.scope, self._parts.served.background.during(Activity.REQUEST):
                 if answer.request.sticky:
                     await self._one_session(answer, answer.request, answer.session)
                 else:

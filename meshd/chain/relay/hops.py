@@ -185,6 +185,7 @@ class HopTable:
         self.reclaim: Callable[[int], bool] = lambda _tokens: False
         self.has_other_kv_type: Callable[[NodeId], bool] = lambda _node: False
         self.ended: Signal[[HopSession]] = Signal()
+        self.resized: Signal[[]] = Signal()  # This is emitted after a session is added or removed.
         self._max_sessions = max_sessions
         self._max_computing = max_computing
         self._tickets = itertools.count(1)
@@ -382,6 +383,7 @@ class HopTable:
             if self._crowded():
                 return [*freed, nothing]
         state = self._sessions.setdefault(ask.session, _SessionHops(source, ask.rank, now))
+        self.resized.emit()
         if state.entry != source or layers in state.hops:
             return freed
         wanted = Transcript(ask.tenant, len(ask.ids) // 4 - ask.answered, ask.ids, answers=ask.answers)
@@ -425,6 +427,7 @@ class HopTable:
             return [*freed, Send(step.plan.entry, lost, source)]
         if state is None:
             state = self._sessions[step.session] = _SessionHops(step.plan.entry, step.plan.rank, now)
+            self.resized.emit()
             state.transcript.extend(self._expected.pop((step.session, state.entry), Transcript()))
         if state.entry != step.plan.entry:
             return []
@@ -635,6 +638,7 @@ class HopTable:
         effects: list[Effect] = []
         for session in sessions:
             state = self._sessions.pop(session)
+            self.resized.emit()
             effects.append(Forget(session, state.computed()))
             self.computing -= state.computing
             for hop in state.hops.values():

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import math
 import shutil
 import time
 from collections.abc import Awaitable, Callable, Collection
@@ -28,6 +27,8 @@ from typing import Final
 
 import trio
 
+from meshd.background import BackgroundScheduler
+from meshd.background_policy import BackgroundJob
 from meshd.chain.copies.snapshots import export_snapshot, snapshot_position
 from meshd.chain.reuse import disk, thresholds
 from meshd.chain.reuse.disk import Span, SpanFile, SpanWriter
@@ -37,6 +38,7 @@ from meshd.errors import BadFrame, BadTensor, MeshdError
 from meshd.inference.engine import BeginCopy, Engine, Export, StorePiece
 from meshd.inference.marks import marks_up_to, turn_breakpoint
 from meshd.models.sizes.kv_budget import in_kv_type
+from meshd.ticks import tick
 from meshd.vocabulary import MB, LayerRange, SessionId
 
 # If no size is configured, the on-disk KV cache is limited to this size and stores only system prompts.
@@ -68,15 +70,17 @@ _MAX_QUEUED_SAVES: Final = 32
 class Unsaved:
     """A conversation that ``engine`` has just computed in ``layers``, and that is not yet saved to disk.
 
-    ``reopen`` opens a session with the given id from the state in memory, and returns its length. ``idle`` returns
-    whether no request is running.
+    ``reopen`` opens a session with the given id from the state in memory, and returns its length.
     """
 
     engine: Engine
     layers: LayerRange
     transcript: Transcript
     reopen: Callable[[SessionId], Awaitable[int]]
-    idle: Callable[[], bool]
+    background: BackgroundScheduler
+
+    def may_continue(self) -> bool:
+        return not self.background.policy.is_paused(BackgroundJob.CACHE_SAVE)
 
     def is_continued_by(self, later: Unsaved) -> bool:
         """Return whether ``later`` extends this conversation, so that saving it saves both."""
@@ -137,16 +141,23 @@ class DiskCache:
             if self._only_system_prompts:
                 self._most_bytes = await trio.to_thread.run_sync(_auto_bytes, self._folder, limiter=self._disk)
         await self._tidy()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._save_queued)
+            while self._most_bytes:
+                await tick(_CLEANUP_INTERVAL_S)
+                if self._files and self._saving is None:  # A running save tidies after each file.
+                    await self._tidy()
+
+    async def _save_queued(self) -> None:
         while self._most_bytes:
-            if not self._waiting:
-                with trio.move_on_after(_CLEANUP_INTERVAL_S if self._files else math.inf):
-                    await self._noted.wait()
-                self._noted = trio.Event()
-            elif (unsaved := self._waiting[0]).idle() and await self._save_if_new(unsaved):
-                self._waiting = [each for each in self._waiting if each is not unsaved]
-            else:
-                await trio.sleep(_CLEANUP_INTERVAL_S / 4)
-            await self._tidy()
+            await self._noted.wait()
+            self._noted = trio.Event()
+            while self._waiting:
+                async with self._waiting[0].background.turn(BackgroundJob.CACHE_SAVE):
+                    unsaved = self._waiting[0]
+                    if await self._save_if_new(unsaved):
+                        self._waiting = [each for each in self._waiting if each is not unsaved]
+                    await self._tidy()
 
     async def _tidy(self) -> None:
         """Delete the files that are too old, exceed the size limit, or may no longer be kept."""
@@ -328,7 +339,7 @@ class DiskCache:
         is_wanted = self._pays.get(self._kind(engine), True) and self._may_keep(unsaved.transcript, self._keys())
         if not (is_wanted and (has_grown or self._unsaved_breakpoints(unsaved))):
             return True
-        if not unsaved.idle():
+        if not unsaved.may_continue():
             return False
         self._saving = engine
         try:
@@ -341,7 +352,7 @@ class DiskCache:
             gave_way = self._saving is None
             self._saving = None
             engine.drop(_session_of(engine))
-        return unsaved.idle() and not gave_way
+        return unsaved.may_continue() and not gave_way
 
     def _kind(self, engine: Engine) -> str:
         return f"{self._arithmetic(engine)} {engine.info.spec.digest}"
@@ -387,7 +398,7 @@ class DiskCache:
         too_few_bytes = self._too_few_bytes.get(kind, 0)
         for first, last in [*await _lacking_windows(unsaved, earlier, end), (_reach(earlier), end)]:
             start = first
-            while start < last and free_bytes > too_few_bytes and unsaved.idle() and self._pays.get(kind, True):
+            while start < last and free_bytes > too_few_bytes and unsaved.may_continue() and self._pays.get(kind, True):
                 file = await self._write(unsaved, start, last, min(SPAN_BYTES, free_bytes), now)
                 # Remember that this much free space was too small for a file. Otherwise every chat turn would write the
                 # file again, only for it to be evicted.
@@ -402,7 +413,7 @@ class DiskCache:
             end = unsaved.transcript.schedule.floor(min(start, end), BLOCK_TOKENS)
             fitting = (max(0, free_bytes) + _snapshots_bytes(unsaved)) // engine.info.snapshot_bytes
             for position in (await self._lacking_snapshots(unsaved, saved, end))[:fitting]:
-                if unsaved.idle():
+                if unsaved.may_continue():
                     await self._write_snapshot(unsaved, position, now)
 
     async def _lacking_snapshots(self, unsaved: Unsaved, saved: int, end: int) -> list[int]:

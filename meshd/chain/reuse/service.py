@@ -177,4 +177,4 @@ class ReuseService:
         engine = self._served.engine
         if self._disk is not None and engine is not None and self._served.layout and not hop.stage.from_disk:
             reopen = partial(self._lookup.reopen, engine, hop.layers, hop.transcript)
-            self._disk.note(Unsaved(engine, hop.layers, hop.transcript, reopen, lambda: not self._hops), hop.reusable)
+            self._disk.note(Unsaved(engine, hop.layers, hop.transcript, reopen, self._served.background), hop.reusable)

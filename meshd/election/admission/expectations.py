@@ -73,6 +73,8 @@ class Expectations:
         bring_qspec: Callable[[str], Awaitable[None]],
         log: Callable[[str], None],
         peers_trial: Callable[[], float | None] = lambda: None,
+        *,
+        peer_waits: Callable[[], bool] = lambda: False,
     ) -> None:
         self._store = store
         self._served = served
@@ -81,7 +83,7 @@ class Expectations:
         # Only one set of reference outputs is cached, because an instance serves one model at a time.
         self._known: _LoadedQspec | None = None
         self._peers_trial = peers_trial
-        self._trial = TrialRun(store, served, log, self._publish_obstacle)
+        self._trial = TrialRun(store, served, log, self._publish_obstacle, peer_waits)
         # This holds a peer's latest progress in recording the reference outputs, and the time at which that value was
         # first seen.
         self._peer_progress: tuple[float | None, float] = (None, 0.0)

@@ -55,7 +55,12 @@ class AdmissionService:
         self._has_model = trio.Event()
         self._was_on_trial = False
         self._expectations = Expectations(
-            store, served, fetcher.qspec, lambda text: log.emit("qspec", level="warning", text=text), self._peers_trial
+            store,
+            served,
+            fetcher.qspec,
+            lambda text: log.emit("qspec", level="warning", text=text),
+            self._peers_trial,
+            peer_waits=self._peer_waits,
         )
         self._deferred_checks = DeferredSelfChecks(self._on_deferred_check)
         self._book = VerdictBook(node_id, enabled=enabled)
@@ -99,6 +104,13 @@ class AdmissionService:
     def _peers_trial(self) -> float | None:
         spec = self._served.spec
         return trial_progress(self._roster.directory.peers, spec.digest) if spec else None
+
+    def _peer_waits(self) -> bool:
+        spec = self._served.spec
+        offers = (peer.advert.offer for peer in self._roster.directory.peers if peer.is_here)
+        return any(
+            spec and each.digest == spec.digest and each.loading and each.loading.stage == "proving" for each in offers
+        )
 
     def _on_directory(self, directory: Directory) -> None:
         if (spec := self._served.spec) is not None:

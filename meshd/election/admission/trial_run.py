@@ -1,8 +1,7 @@
 """The trial run, which records a model's missing qspec (reference outputs) in a child process.
 
-A node that can serve the whole model loads it first, and then runs the recorder at background priority. Otherwise the
-recorder runs at normal priority, because serving waits for it. The node advertises the progress (`Offer.trial`), so
-that peers wait for the result instead of recording their own.
+The recorder runs at normal priority if a node cannot serve without its result, and otherwise in the background. The
+node advertises the progress (`Offer.trial`), so that peers wait for the result instead of recording their own.
 
 If the model is at fault, that verdict is saved (`trial_verdict.py`). Any other failure is retried while the qspec is
 missing. Between retries no trial run is advertised, so that another node can take over.
@@ -13,11 +12,11 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass
-from enum import Enum, auto
 from typing import Final
 
 import trio
 
+from meshd.background_policy import BackgroundJob, JobPace
 from meshd.errors import LocalError, MeshdError, ModelRefused, StoreFull
 from meshd.inference.engines import engine_of
 from meshd.inference.served import ServedModel
@@ -34,16 +33,6 @@ from meshd.system.python import module_command
 PAUSES_S: Final = (5.0, 30.0, 60.0, 120.0, 300.0)
 # If the disk was full, the retry delay is capped at this value, because such an attempt fails quickly and costs little.
 DISK_FULL_PAUSE_S: Final = 20.0
-# The node checks at this interval whether the recording process should run at a different CPU priority.
-_POLL_S: Final = 0.25
-
-
-class _Priority(Enum):
-    """The scheduling priority of the recorder process."""
-
-    NORMAL = auto()
-    BACKGROUND = auto()
-    PAUSED = auto()
 
 
 @dataclass(slots=True)
@@ -65,16 +54,23 @@ class _Candidate:
 class TrialRun:
     """Runs the served model once to record its reference outputs (qspec).
 
-    Run it in a nursery. ``on_change`` is called when `refusal` or `failure` changes.
+    Run it in a nursery. ``on_change`` is called when `refusal` or `failure` changes. ``peer_waits`` returns whether
+    another node needs the result to verify its layers.
     """
 
     def __init__(
-        self, store: ModelStore, served: ServedModel, log: Callable[[str], None], on_change: Callable[[], None]
+        self,
+        store: ModelStore,
+        served: ServedModel,
+        log: Callable[[str], None],
+        on_change: Callable[[], None],
+        peer_waits: Callable[[], bool],
     ) -> None:
         self._store = store
         self._served = served
         self._log = log
         self._on_change = on_change
+        self._peer_waits = peer_waits
         self._order, self._orders = trio.open_memory_channel[_Candidate](1)
         self._candidate: _Candidate | None = None
         self._scope = trio.CancelScope()
@@ -206,21 +202,23 @@ class TrialRun:
             raise LocalError(f"the trial run has ended with {done.status}: {done.last_words}")
 
     async def _run_at_one_priority(self, command: list[str]) -> JobResult | None:
-        """Run the recorder at the current priority. If the priority changes, terminate it and return None.
+        """Run the recorder at the current priority. If it must change or pause, terminate it and return None.
 
         The process has to be restarted because only root can raise the priority of a running process.
         """
-        while (priority := self._priority()) is _Priority.PAUSED:
-            await trio.sleep(_POLL_S)
-        flags = ["--background"] if priority is _Priority.BACKGROUND else []
+        background = self._served.background
         done: JobResult | OSError | None = None
 
         async def watch() -> None:
-            while self._priority() is priority:
-                await trio.sleep(_POLL_S)
+            await background.until(lambda: background.policy.pace(turn) is not pace)
             nursery.cancel_scope.cancel()
 
-        async with trio.open_nursery() as nursery:
+        async with (
+            background.turn(BackgroundJob.TRIAL_RUN, is_awaited=self._is_awaited) as turn,
+            trio.open_nursery() as nursery,
+        ):
+            pace = background.policy.pace(turn)
+            flags = [] if pace is JobPace.NORMAL else ["--background"]
             nursery.start_soon(watch)
             try:
                 done = await run_job([*command, *flags], on_line=self._on_line, says_on_stdout=True)
@@ -231,21 +229,13 @@ class TrialRun:
             raise done
         return done
 
-    def _priority(self) -> _Priority:
-        """Return the priority at which the recorder process should run now.
-
-        The recorder gives way to a model load, because the node benchmarks its layers then and placement depends on the
-        result. Even at low priority the recorder slows the load by half, since both compete for the disk and for free
-        memory.
-        """
+    def _is_awaited(self) -> bool:
+        """Return whether a node cannot serve without the result. This node can if it holds all layers."""
         spec = self._served.spec
         stage = self._served.stage
         layers = stage.layers or (stage.loading and stage.loading.layers)
-        is_loading = stage.loading is not None and stage.loading.stage == "loading"
         answers_alone = spec is not None and layers == spec.whole
-        if answers_alone and is_loading:
-            return _Priority.PAUSED
-        return _Priority.BACKGROUND if is_loading or answers_alone else _Priority.NORMAL
+        return not answers_alone or self._peer_waits()
 
     def _on_line(self, line: JobLine) -> None:
         if not line.stage:

@@ -13,6 +13,7 @@ from typing import Final
 
 import trio
 
+from meshd.background import BackgroundScheduler
 from meshd.chain.copies.service import CopyService
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.embeddings.service import EmbeddingService
@@ -79,6 +80,7 @@ class ModelHost:
         memory: NodeMemory,
         processor: Placement,
         disk: DiskCache,
+        background: BackgroundScheduler,
         evictor: Evictor,
         prompts: PromptBoard,
         planned_context: Callable[[ModelHost], int],
@@ -109,7 +111,9 @@ class ModelHost:
         self.roster = Roster(room_roster.self_id)
         self.routes_changed = Wakeup()
         self.routes_changed.follow_routes(self.roster)
-        served = self.served = ServedModel(copies=config.copies, splits=not config.tensor_parallel)
+        served = self.served = ServedModel(
+            background=background, copies=config.copies, splits=not config.tensor_parallel
+        )
         scoped_links = ScopedLinks(links, self._scope_for)
         common = self.roster, log, scoped_links
         store = ModelStore(config.store, config.state)

@@ -19,6 +19,7 @@ from typing import Final
 
 import trio
 
+from meshd.background_policy import BackgroundJob
 from meshd.chain.drafts.draft_peers import INVITE_TIMEOUT_S, DraftPeers
 from meshd.chain.drafts.drafter import BeginLine, LocalDrafter
 from meshd.chain.drafts.guesses import Drafts, DraftSource, Wake
@@ -53,6 +54,7 @@ from meshd.models.sizes.offload import GpuLimit
 from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.models.storage.store_thread import in_store_thread
 from meshd.planning.node_memory import draft_size
+from meshd.ticks import tick
 from meshd.vocabulary import MB, ModelSpec, NodeId, Route
 
 log = logging.getLogger(__name__)
@@ -62,15 +64,14 @@ MAX_REMOTE_DRAFT_STREAMS: Final = 32
 # The draft model is unloaded after this long without a request if the node holds no layers of the target model, or if
 # it loaded the draft model only for a peer.
 KEEP_ALIVE_S: Final = 300.0
-# The service checks the draft model's health and memory, or looks for a pause between requests, at this interval.
+# The service checks the draft model's health and memory at this interval.
 POLL_S: Final = 0.5
 # The store is searched for a suitable draft model at this interval.
 STORE_POLL_S: Final = 3.0
 INITIAL_BACKOFF_S: Final = 1.0
 MAX_BACKOFF_S: Final = 120.0
-# Loading a draft model is postponed until no request is running. The timeout for that wait is the draft model's size
-# divided by this rate.
-_PAUSE_BYTES_PER_S: Final = 2 * MB
+# A slow device loads a draft model at about this rate.
+_LOAD_BYTES_PER_S: Final = 20 * MB
 # The draft and target vocabularies may differ by this many tokens, because models of one family pad them differently.
 _MAX_VOCAB_DIFFERENCE: Final = 128
 # A warning is shown if the draft model's acceptance rate is below this value after `_MIN_DRAFT_SAMPLES` draft tokens.
@@ -328,13 +329,12 @@ class DraftService:
 
     async def _await_pause(self, small: ModelSpec) -> None:
         """Wait until the worker that the draft model would share is idle, because loading blocks its decode steps."""
-        with trio.move_on_after(read_bytes(small, small.whole) / _PAUSE_BYTES_PER_S):
-            while self._wanted and (host := self._host_for(small)) and host.health().sessions:
-                if not self._awaits_pause:
-                    log.info("draft model %s: its load waits for a pause between requests", small.name)
-                self._awaits_pause = True
-                await self._wakeup.wait(POLL_S)
-        self._awaits_pause = False
+        if self._host_for(small) is None:
+            return
+        self._awaits_pause = True
+        cost_s = read_bytes(small, small.whole) / _LOAD_BYTES_PER_S
+        async with self._served.background.turn(BackgroundJob.DRAFT_LOAD, cost_s):
+            self._awaits_pause = False
 
     def _check_memory(self, size_bytes: int, *, more_bytes: int) -> None:
         """Raise DoesNotFit unless the node can give draft models ``more_bytes`` of additional memory."""
@@ -388,7 +388,7 @@ class DraftService:
                     self._check_memory(size_bytes, more_bytes=0)
                 if not (health := loaded.engine.health()).alive:
                     raise EngineFailed(f"its process has ended: {health.reason}")
-                await trio.sleep(POLL_S)
+                await tick(POLL_S)
         finally:
             self._loaded = None
             loaded.close()

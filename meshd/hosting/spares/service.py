@@ -4,8 +4,7 @@ The service follows the plan from `planning/spare_plan.py`. A spare is announced
 an engine of the served model, which routes and KV replication use like the in-memory engine. Only a node that holds
 layers of the model keeps spares, because they share that engine's KV cache memory.
 
-While the room is busy, fetching is heavily throttled unless the room cannot serve without the spare. A spare whose
-files are already stored is verified immediately. Times are monotonic seconds.
+The background scheduler decides when a spare is fetched and verified. Times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -20,6 +19,7 @@ from typing import Final
 
 import trio
 
+from meshd.background_policy import BackgroundJob
 from meshd.chain.copies.service import HANDOVER_TIMEOUT_S, SPARE_ANNOUNCE_S
 from meshd.chain.entry.replicas import spared
 from meshd.directory import Directory, Roster
@@ -55,11 +55,6 @@ IDLE_POLL_S: Final = 60.0  # This interval applies while the room needs no spare
 SETTLE_S: Final = 3.0
 # Fallback layers that a new replica has made unnecessary are kept for this long, in case that replica leaves again.
 UNNEEDED_S: Final = 30.0
-# The background download of fallback layers pauses at most this long between pieces, even if the room is never idle.
-MAX_FETCH_PAUSE_S: Final = 300.0
-_MIN_FETCH_PAUSE_S: Final = 20.0  # In a busy room, pieces are fetched at least this far apart.
-_FETCH_PAUSE_FACTOR: Final = 9.0  # In a busy room, fetching pauses this many times as long as the last piece took.
-_QUIET_S: Final = 2.0  # The room counts as idle only after it has had no requests for this long.
 RETRY_S: Final = (5.0, 1800.0)  # These are the initial and maximum delays of the exponential backoff after a failure.
 # If the disk has space, the files of fallback layers are kept for this long after they were last needed.
 FILE_RETENTION_S: Final = 600.0
@@ -165,8 +160,6 @@ class SpareService:
         self._changed_at = trio.current_time()  # This is when a spare was last added or dropped.
         self._routes_changed = Wakeup()
         self._routes_changed.follow_routes(roster)
-        self._room_changed = Wakeup()  # Unlike `_routes_changed`, this also fires on health updates.
-        roster.changed.subscribe(self._room_changed.set)
 
     @property
     def needed(self) -> list[LayerRange]:
@@ -375,25 +368,15 @@ class SpareService:
     # --- actions ------------------------------------------------------------------------------------------------------
 
     async def _take(self, spare: _Spare) -> None:
+        turn = partial(self._served.background.turn, is_awaited=partial(self._is_last, spare.layers))
         try:
-            await self._store.fetch(spare.layers, partial(self._rest, spare))
+            await self._store.fetch(spare.layers, partial(turn, BackgroundJob.SPARE_FETCH))
         except MeshdError as error:
             self._failed(spare, error.message)
         else:
-            await self._start(spare)
+            async with turn(BackgroundJob.SPARE_START):
+                await self._start(spare)
         self._show()
-
-    async def _rest(self, spare: _Spare, worked_s: float) -> None:
-        """Throttle a background fetch by pausing while the room is busy. Fetching the previous piece took ``worked_s``."""
-
-        def may_continue() -> bool:
-            return _is_idle(self._roster.directory) or self._is_last(spare.layers)
-
-        with trio.move_on_after(min(max(_FETCH_PAUSE_FACTOR * worked_s, _MIN_FETCH_PAUSE_S), MAX_FETCH_PAUSE_S)):
-            while not may_continue():
-                await self._room_changed.until(may_continue)
-                with trio.move_on_after(_QUIET_S):
-                    await self._room_changed.until(lambda: self._is_last(spare.layers) or not may_continue())
 
     async def _start(self, spare: _Spare) -> None:
         try:
@@ -489,11 +472,3 @@ class SpareService:
         name = self._local.spec.name
         text = f"layers {layers} of {name} {words}"
         self._log.emit("spare", level=level, text=text, model=name, layers=layers.json(), state=state)
-
-
-def _is_idle(directory: Directory) -> bool:
-    """Return whether no node is handling a request or loading layers."""
-    return not any(
-        member.health.in_flight or member.health.queue_depth or any(offer.loading for offer in member.advert.offers)
-        for member in working(directory)
-    )

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import math
 import shutil
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -167,24 +167,26 @@ class SpareStore:
         beyond_limit = self._most_mb is not None and use.spare_bytes > self._most_mb * MB
         return use.spare_bytes > 0 and (use.left_bytes < 0 or beyond_limit)
 
-    async def fetch(self, layers: LayerRange, rest: Callable[[float], Awaitable[None]]) -> None:
+    async def fetch(
+        self, layers: LayerRange, turn: Callable[[float], contextlib.AbstractAsyncContextManager[object]]
+    ) -> None:
         """Fetch the missing parts of ``layers`` from peers.
 
-        ``rest`` is awaited before each piece, with the seconds that the previous piece took.
+        Each piece is fetched in a ``turn``, which is given the seconds that the previous piece took.
         """
         spec, folder = self._local.spec, self._local.folder
         if folder is None:
             return
         worked_s = 0.0
         for piece in self._pieces(missing((await self.measure()).stored, layers)):
-            await rest(worked_s)
-            began = trio.current_time()
-            use = await self.measure()
-            if spec.stored_bytes(piece) > use.left_bytes:
-                raise StoreFull(self.shortage(use)[1])
-            await trio.to_thread.run_sync(spare_files.mark_spare, folder, piece)
-            await self._fetcher.fetch(spec.digest, piece)
-            worked_s = trio.current_time() - began
+            async with turn(worked_s):
+                began = trio.current_time()
+                use = await self.measure()
+                if spec.stored_bytes(piece) > use.left_bytes:
+                    raise StoreFull(self.shortage(use)[1])
+                await trio.to_thread.run_sync(spare_files.mark_spare, folder, piece)
+                await self._fetcher.fetch(spec.digest, piece)
+                worked_s = trio.current_time() - began
 
     def _pieces(self, gaps: Iterable[LayerRange]) -> Iterator[LayerRange]:
         count = max(1, _PIECE_BYTES // max(1, *self._local.spec.layer_bytes))

@@ -22,6 +22,7 @@ from typing import Final
 
 import trio
 
+from meshd.background_policy import BackgroundJob
 from meshd.errors import MeshdError, ModelRefused, StoreMissing
 from meshd.eventlog import EventLog
 from meshd.hosting.wakeup import Wakeup
@@ -41,6 +42,7 @@ from meshd.status.model import Reason, ReasonCode
 from meshd.system.disk import read_uncached
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
+from meshd.ticks import tick
 from meshd.vocabulary import LayerRange, slowest_s, stored_name
 
 # The model's folder is checked for modified files at this interval.
@@ -56,9 +58,6 @@ RETRY_S: Final = 30.0
 WARNING_RETENTION_S: Final = 24 * 3600.0
 # The status lists at most this many past repairs, and a log event at most this many damaged parts.
 _MAX_ITEMS_SHOWN: Final = 3
-_SCRUB_PAUSE_FACTOR: Final = 3.0  # A scrub sleeps this many times as long as it works.
-# While the node is serving requests, a background check sleeps this many times as long as it works.
-_BUSY_SCRUB_PAUSE_FACTOR: Final = 60.0
 _SOURCE_REPAIR_TIMEOUT_S: Final = 3600.0
 
 
@@ -187,7 +186,7 @@ class IntegrityService:
                 with contextlib.suppress(MeshdError):
                     await self._poll_folder(folder)
                 self.polled.set()
-                await trio.sleep(POLL_S)
+                await tick(POLL_S)
 
     # --- finding damage -----------------------------------------------------------------------------------------------
 
@@ -224,17 +223,14 @@ class IntegrityService:
         """Check the tensors that have not been checked yet, one at a time with pauses, bypassing the page cache."""
         await self._check_small_files()
         checks = await in_store_thread(_checks, folder)
+        worked_s = 0.0
         for tensor in (await in_store_thread(_open, folder)).checkpoint.tensors.values():
-            # Leave all disk bandwidth to a running load.
-            await self.polled.until(lambda: self._served.stage.loading is None)
-            if tensor.name in self._checked:
-                continue
-            began = trio.current_time()
-            if not await trio.to_thread.run_sync(_is_intact_on_disk, folder, checks, tensor):
-                await self._report(folder, [tensor.name])
-            is_answering = any(engine.health().sessions for engine in self._served.engines)
-            rest = _BUSY_SCRUB_PAUSE_FACTOR if is_answering else _SCRUB_PAUSE_FACTOR
-            await trio.sleep(rest * (trio.current_time() - began))
+            async with self._served.background.turn(BackgroundJob.SCRUB, worked_s):
+                began = trio.current_time()
+                is_checked = tensor.name in self._checked
+                if not (is_checked or await trio.to_thread.run_sync(_is_intact_on_disk, folder, checks, tensor)):
+                    await self._report(folder, [tensor.name])
+                worked_s = trio.current_time() - began
 
     async def _check(
         self,

@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
+from meshd.background import BackgroundScheduler
 from meshd.chain.embeddings.service import NO_REPLICA_TIMEOUT_S, EmbeddingService
 from meshd.chain.embeddings.spread import BATCH_TOKENS, batches_of
 from meshd.directory import Directory
@@ -62,6 +63,7 @@ class Room:
     def _service(self, name, nursery):
         links, roster = self.net.join(name), FakeRoster(name, lambda: Directory(name, self.members))
         served = SimpleNamespace(spec=SPEC, embedder=SimpleNamespace(dimensions=1), engine=self.engines.get(name))
+        served.background = BackgroundScheduler()
         service = EmbeddingService(roster, FakeLog(self.events), links, served=served)
 
         async def serve(peer, message, stream):

@@ -12,6 +12,7 @@ import pytest
 import trio
 import trio.testing
 
+from meshd.background_policy import activity_of
 from meshd.election.admission.expectations import TRIAL_STALL_S, Expectations
 from meshd.election.admission.qspec import RecordedModel, SyntheticReference
 from meshd.errors import BadTensor, ModelNotFound
@@ -22,7 +23,7 @@ from meshd.models.download.pull import pull
 from meshd.models.formats.qspec import REFUSED, QspecFile
 from meshd.models.storage.store import LocalModel, ModelStore, StoredModel
 from meshd.system.jobs import JobResult
-from meshd.vocabulary import LayerRange, Loading
+from meshd.vocabulary import Health, LayerRange, Loading
 from tests.election.admission.qspec_file import write_qspec
 from tests.election.admission.room import MODEL, SPEC, until
 from tests.inference.qspec.dated import make_dated
@@ -32,6 +33,11 @@ from tests.models.checkpoints import llama_plans, write_model
 @pytest.fixture
 def stored(tmp_path: Path) -> StoredModel:
     return pull(str(write_model(tmp_path / "m", llama_plans())), ModelStore.under(tmp_path / "state"))
+
+
+def take_stage(served, stage):
+    served.stage = stage
+    served.background.report("node", activity_of(Health(), [stage.loading] if stage.loading else [], ()))
 
 
 class Node:
@@ -211,7 +217,7 @@ def test_a_trial_run_steps_back_only_while_its_node_can_answer(stored, monkeypat
             part = LayerRange(0, 1)
             loading = (StageState(loading=Loading(part, stage, 0.5)) for stage in ("loading", "proving"))
             for stage in (StageState(), *loading, StageState(layers=stored.spec.whole), StageState(layers=part)):
-                node.served.stage = stage
+                take_stage(node.served, stage)
                 await trio.sleep(2)
             nursery.cancel_scope.cancel()
 
@@ -230,16 +236,16 @@ def test_a_node_that_will_answer_alone_loads_before_its_trial_run(stored, monkey
     monkeypatch.setattr("meshd.election.admission.trial_run.run_job", recorder)
     monkeypatch.setattr(EngineKind, "installed", True)
     node = Node(stored)
-    node.served.stage = StageState(loading=Loading(stored.spec.whole, "loading", 0.5))
 
     async def scenario():
+        take_stage(node.served, StageState(loading=Loading(stored.spec.whole, "loading", 0.5)))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(node.expected.run)
             with pytest.raises(ModelNotFound):
                 await node.expected(stored.spec.digest)
             await trio.sleep(30)
             assert node.expected.records_here
-            node.served.stage = StageState(layers=stored.spec.whole)
+            take_stage(node.served, StageState(layers=stored.spec.whole))
             await trio.sleep(2)
             nursery.cancel_scope.cancel()
 

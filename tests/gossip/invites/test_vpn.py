@@ -26,7 +26,9 @@ def invite(monkeypatch, present, *, http="0.0.0.0", advertise=None, outside=None
     sockets = Mock(http=Endpoint(http, 8090), mesh=Endpoint("0.0.0.0", 8091))
     config = Mock(advertise=advertise, advertise_http=None)
     node = Mock(models=list, directory=lambda: Mock(me=Mock(advert=Mock(outside=outside))))
-    api = invites.InviteApi(node, service, config=config, http=sockets.http, mesh=sockets.mesh, reload=Mock())
+    api = invites.InviteApi(
+        node, service, config=config, http=sockets.http, mesh=sockets.mesh, reload=Mock(), background=Mock()
+    )
     request = Request("POST", "/admin/invite", body=json.dumps({"ask_only": True, **body}).encode(), proven=True)
     return json.loads(trio.run(api._invite, request, Mock()).body)
 

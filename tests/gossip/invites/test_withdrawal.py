@@ -25,7 +25,7 @@ def invite_api(table, *, outside=None):
     node = Mock(models=list, directory=lambda: Mock(me=Mock(advert=Mock(outside=outside))))
     address = Endpoint("127.0.0.1", 1)
     config = Mock(advertise=None, advertise_http=None)
-    api = invites.InviteApi(node, service, config=config, http=address, mesh=address, reload=Mock())
+    api = invites.InviteApi(node, service, config=config, http=address, mesh=address, reload=Mock(), background=Mock())
     api._own_wheel = AsyncMock(return_value=b"wheel")
     return api
 

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from meshd import config
+from meshd.background_policy import Activity
 from meshd.chain.drafts.drafter import BeginLine
 from meshd.chain.drafts.remote_drafter import DraftInvite, Ready
 from meshd.directory import Directory
@@ -116,8 +117,8 @@ async def test_it_is_unloaded_while_layers_or_an_answer_need_its_memory(monkeypa
 async def test_it_takes_no_memory_while_its_load_waits_for_a_pause_between_answers(monkeypatch, tmp_path, meanwhile):
     service, memory = drafting_node(monkeypatch, tmp_path)
     layers = Layers()
-    health = SimpleNamespace(sessions=1)
-    engine = SimpleNamespace(health=lambda: health, host=AsyncMock(return_value=HashEngine(SMALL, SMALL.whole)))
+    service._served.background.report("request", Activity.COMPUTE)
+    engine = SimpleNamespace(host=AsyncMock(return_value=HashEngine(SMALL, SMALL.whole)))
     monkeypatch.setattr(service, "_host_for", lambda _small: engine)
     layers.hold(4)
     with memory.shared_with(layers):
@@ -131,7 +132,7 @@ async def test_it_takes_no_memory_while_its_load_waits_for_a_pause_between_answe
             if meanwhile == "a copy needs the memory":
                 memory.reclaim(layers, alone)
             memory.wanted_back = lambda: meanwhile == "the owner needs the memory"
-            health.sessions = 0
+            service._served.background.report("request", Activity.NONE)
             await trio.sleep(1)
             assert engine.host.called == (layers.kv_bytes < alone) == (meanwhile == "nothing")
             assert "waits for a pause" not in str(service.warnings)

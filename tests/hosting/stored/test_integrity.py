@@ -1,11 +1,11 @@
 """What the integrity service reads beside a load, and how a load gets over the damage that its engine has found."""
 
-from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
 
+from meshd.background_policy import Activity
 from meshd.config import Config
 from meshd.directory import Roster
 from meshd.errors import ModelRefused, WeightsDamaged
@@ -13,14 +13,14 @@ from meshd.hosting.replica import load_stage
 from meshd.hosting.replica.load_stage import StageLoader
 from meshd.hosting.replica.placement import Placement
 from meshd.hosting.stored import integrity
-from meshd.inference.supervisor import StageState
+from meshd.inference.served import ServedModel
 from meshd.inference.worker.client import WorkerEngine
 from meshd.models.formats.manifest import read_manifest
 from meshd.models.formats.spec import open_folder, tensors_of
 from meshd.models.storage import repair_log
 from meshd.models.storage.store import LocalModel
 from meshd.models.storage.tensor_checks import TensorChecks
-from meshd.vocabulary import LayerRange, Loading, NodeId
+from meshd.vocabulary import LayerRange, NodeId
 from tests.models.checkpoints import flip
 from tests.models.tiny_gguf import stored, tiny_gguf
 from tests.rooms import PATIENCE_S
@@ -38,7 +38,7 @@ class Node:
         self.folder = stored(tiny_gguf(root / "tiny.gguf", layers=2, tied=False), root / "m")
         self.sound = {path: path.read_bytes() for path in self.folder.glob("*.safetensors")}
         local = LocalModel(read_manifest(self.folder).spec, self.folder)
-        self.served = SimpleNamespace(local=local, spec=local.spec, engine=None, engines=[], stage=StageState())
+        self.served = ServedModel(local)
         self.integrity = integrity.IntegrityService(Mock(), self.served, fetcher=self, offline=True, forget_qspec=None)
         self.weights = AsyncMock()
         self.integrity._from_source = AsyncMock()
@@ -125,7 +125,7 @@ def test_a_scrub_waits_for_a_load_and_leaves_its_tensors_out(node, monkeypatch):
     others = set(tensors_of(node.folder, BACK))
 
     async def main():
-        node.served.stage = StageState(loading=Loading(FRONT, "fetching", 0.5))
+        node.served.background.report("load", Activity.STARTUP)
         with trio.fail_after(PATIENCE_S):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(node.integrity.run)
@@ -133,7 +133,7 @@ def test_a_scrub_waits_for_a_load_and_leaves_its_tensors_out(node, monkeypatch):
                     await node.integrity.polled.wait()
                 assert scrubbed == []
                 await node.integrity.leave_to_engine(FRONT)
-                node.served.stage = StageState(layers=FRONT)
+                node.served.background.report("load", Activity.NONE)
                 await node.integrity.polled.until(lambda: others <= set(scrubbed))
                 nursery.cancel_scope.cancel()
 

@@ -5,6 +5,7 @@ from unittest import mock
 import pytest
 import trio
 
+from meshd.background_policy import Activity
 from meshd.hosting.spares import service
 from meshd.hosting.spares.spare_store import SpareStore
 from meshd.vocabulary import LayerRange
@@ -13,6 +14,7 @@ from tests.sim.whole.asking import Wish, administer, call
 from tests.sim.whole.models import flag, story
 from tests.sim.whole.node import SlowLoader
 from tests.sim.whole.room import ask
+from tests.sim.whole.script import fetch_pauses_of_at_most
 
 pytestmark = pytest.mark.slow
 
@@ -283,7 +285,7 @@ async def test_a_spare_that_comes_after_a_first_turn_protects_the_second(script)
 @story
 async def test_a_device_with_the_files_is_soon_a_spare_in_a_room_that_is_never_idle(script):
     states = []
-    with mock.patch.multiple(service, MAX_FETCH_PAUSE_S=300.0, _is_idle=lambda _directory: False):
+    with fetch_pauses_of_at_most(300.0), mock.patch("meshd.node.status.activity_of", return_value=Activity.ROOM):
         front, _ = await halves(script)
         with trio.fail_after(20):
             while states[-1:] != ["ready"]:
@@ -299,16 +301,20 @@ async def test_fetching_a_spare_rests_while_the_room_is_in_use(script):
     rests_s = []
     is_idle = False
 
-    async def fetch(_store, layers, rest):
+    async def fetch(_store, layers, turn):
         nonlocal is_idle
         for worked_s in (0.0, 3.0, 100.0) if layers == BACK else ():
             is_idle = worked_s == 100.0
+            await trio.sleep(6 * is_idle)
             began = trio.current_time()
-            await rest(worked_s)
-            rests_s.append(round(trio.current_time() - began))
+            async with turn(worked_s):
+                rests_s.append(round(trio.current_time() - began))
 
     with (
-        mock.patch.multiple(service, MAX_FETCH_PAUSE_S=300.0, _is_idle=lambda _directory: is_idle),
+        fetch_pauses_of_at_most(300.0),
+        mock.patch(
+            "meshd.node.status.activity_of", side_effect=lambda *_: Activity.NONE if is_idle else Activity.PEERS
+        ),
         mock.patch.object(SpareStore, "fetch", fetch),
     ):
         await halves(script)

@@ -12,7 +12,7 @@ import logging
 import math
 import tempfile
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -21,6 +21,7 @@ from unittest import mock
 
 import trio
 
+from meshd.background_policy import RULES, BackgroundJob
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.reuse import disk, thresholds
 from meshd.inference import marks
@@ -70,6 +71,11 @@ class Plan:
     spares: bool = True
 
 
+def fetch_pauses_of_at_most(seconds):
+    job = BackgroundJob.SPARE_FETCH
+    return mock.patch.dict(RULES, {job: replace(RULES[job], max_wait_s=seconds)})
+
+
 def run(seed: int, plan: Plan, scenario: type[Script] | None = None) -> Result:
     """One seed, from the first start to the verdict. A ``scenario`` overrides the random `Script._play`."""
     result = Result(seed, plan.mode)
@@ -98,7 +104,7 @@ def run(seed: int, plan: Plan, scenario: type[Script] | None = None) -> Result:
         mock.patch.object(disk, "_MIN_FREE_DISK_BYTES", 0),
         mock.patch("meshd.hosting.replica.serving.StageLoader", SlowLoader),
         mock.patch("meshd.hosting.replica.load_stage.disk_bytes_per_s", disk_bytes_per_s),
-        mock.patch("meshd.hosting.spares.service.MAX_FETCH_PAUSE_S", 3.0),  # clients hardly pause here
+        fetch_pauses_of_at_most(3.0),  # clients hardly pause here
         mock.patch("meshd.hosting.spares.service.disk_bytes_per_s", disk_bytes_per_s),
     ):
         script = (scenario or Script)(dice, net, Path(home), devices, plan)
