@@ -37,6 +37,11 @@ class Recorder:
             out.write(line + "\n")
 
 
+def ratio_fields(ratios: Sequence[float]) -> dict[str, Any]:
+    """Return a row's fields for the ratios of its rounds: their median, and each of them."""
+    return {"ratio": statistics.median(ratios), "ratios": [round(ratio, 2) for ratio in ratios]}
+
+
 def quantiles(values: Sequence[float]) -> dict[str, float]:
     """n, median, p95 and the largest."""
     if not values:

@@ -61,18 +61,24 @@ class ProcessorShare(contextlib.ExitStack):
         self._group = _group("cpu", name)
         self._group.mkdir()
         self.callback(_remove, self._group)
+        self._is_v1 = (self._group / "cpu.shares").exists()
         self.limit(cores)
+        self.set_priority(is_high=True)
         self.within = _entering([self._group])
 
     def limit(self, cores):
-        group = self._group
         quota_us = round(cores * _PERIOD_US)
-        if (group / "cpu.shares").exists():
-            settings = {"cpu.cfs_period_us": _PERIOD_US, "cpu.cfs_quota_us": quota_us, "cpu.shares": 102_400}
+        if self._is_v1:
+            settings = {"cpu.cfs_period_us": _PERIOD_US, "cpu.cfs_quota_us": quota_us}
         else:
-            settings = {"cpu.max": f"{quota_us} {_PERIOD_US}", "cpu.weight": 10_000}
+            settings = {"cpu.max": f"{quota_us} {_PERIOD_US}"}
         for file, value in settings.items():
-            (group / file).write_text(str(value))
+            (self._group / file).write_text(str(value))
+
+    def set_priority(self, *, is_high):
+        """Give the processes a hundred times the weight of other programs, or the same."""
+        file, usual = ("cpu.shares", 1024) if self._is_v1 else ("cpu.weight", 100)
+        (self._group / file).write_text(str(100 * usual if is_high else usual))
 
 
 def _group(controller, name):

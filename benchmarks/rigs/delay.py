@@ -1,7 +1,7 @@
 """A switch that keeps every frame for a while: for links that are slow to answer and fast to carry.
 
-Takes the place of a lab's bridge: one thread reads the frames of all ports and hands each, ``delay_s`` later, to all other ports,
-as a hub does. Ports and hosts must compute their checksums themselves, so what the kernel would leave to a card is switched off.
+Takes the place of a lab's bridge: one thread reads the frames of all ports and hands each, ``delay_s`` later, to its destination.
+Ports and hosts must compute their checksums themselves, so what the kernel would leave to a card is switched off.
 Linux, root. Units: seconds.
 """
 
@@ -12,6 +12,7 @@ import ctypes
 import fcntl
 import heapq
 import math
+import os
 import select
 import socket
 import struct
@@ -27,6 +28,14 @@ _FRAME_BYTES = 65600
 _SET_TIMERSLACK = 29
 _ETHTOOL = 0x8946
 _OFFLOADS = (0x17, 0x15, 0x19, 0x1F, 0x24, 0x2C)  # ETHTOOL_S{TXCSUM,RXCSUM,SG,TSO,GSO,GRO} of <linux/ethtool.h>
+
+
+def limit_bandwidth(net: NetLab, mbit: float) -> None:
+    """Let each host of ``net`` receive at most ``mbit``, behind a queue of 200 ms. The kernel does this without our switch."""
+    bucket = "rate", f"{mbit}mbit", "burst", str(max(3200, round(125 * mbit))), "latency", "200ms"
+    with net.inside(None):
+        for host in range(net.hosts):
+            tool("tc", "qdisc", "replace", "dev", f"p{host}", "root", "tbf", *bucket)
 
 
 @contextlib.contextmanager
@@ -64,6 +73,9 @@ def delayed(net: NetLab, delay_s: float, mbit: float = math.inf) -> Iterator[Non
 
 def _carry(ports: list[socket.socket], delay_s: float, byte_s: float, done: threading.Event) -> None:
     ctypes.CDLL(None).prctl(_SET_TIMERSLACK, 1, 0, 0, 0)  # by default every wait is 0.05 ms longer
+    with contextlib.suppress(PermissionError):  # A container may not allow it.
+        os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), -20)  # Waiting for a CPU would add to the delay.
+    port_of: dict[bytes, int] = {}  # The keys are the MAC addresses that have sent a frame.
     by_number = {port.fileno(): port for port in ports}
     waiting: list[tuple[float, int, int, bytes]] = []
     free_at, count = dict.fromkeys(by_number, 0.0), 0
@@ -71,8 +83,10 @@ def _carry(ports: list[socket.socket], delay_s: float, byte_s: float, done: thre
         now = time.monotonic()
         while waiting and waiting[0][0] <= now:
             _, _, source, frame = heapq.heappop(waiting)
+            port_of[frame[6:12]] = source
+            destination = port_of.get(frame[:6])
             for number, port in by_number.items():
-                if number != source:
+                if number != source and destination in (number, None):
                     with contextlib.suppress(OSError):  # a full port loses frames, as ports do
                         port.send(frame)
         wait_s = min(0.1, max(0.0, waiting[0][0] - time.monotonic())) if waiting else 0.1

@@ -18,6 +18,8 @@ _STOCK_BYTES = 64 * MB  # matrices are cut from this, each from a place of its o
 
 
 SHAPES = {
+    "wide": {"layers": 4, "hidden": 4096, "feed": 256, "vocab": 2048},
+    "wide-draft": {"layers": 1, "hidden": 4096, "feed": 256, "vocab": 2048},
     "1B": {"layers": 16, "hidden": 2048, "feed": 8192},
     "8B": {"layers": 32, "hidden": 4096, "feed": 14336, "tied": False},
     "16B": {"layers": 48, "hidden": 5120, "feed": 15360, "tied": False},
@@ -32,7 +34,9 @@ def random_gguf(folder: Path, shape: str) -> Path:
     return path
 
 
-def write_random_gguf(path: Path, layers: int = 28, *, hidden: int = 3072, feed: int = 8192, tied: bool = True) -> Path:
+def write_random_gguf(
+    path: Path, layers: int = 28, *, hidden: int = 3072, feed: int = 8192, tied: bool = True, vocab: int = VOCAB
+) -> Path:
     """Write it. The defaults are the shape of Llama 3.2 3B: 1.8 GB."""
     rng = np.random.default_rng(1)
     values, size = gguf.GGML_QUANT_SIZES[KIND]
@@ -48,8 +52,8 @@ def write_random_gguf(path: Path, layers: int = 28, *, hidden: int = 3072, feed:
     writer.add_layer_norm_rms_eps(1e-5)
     writer.add_rope_freq_base(500000.0)
     writer.add_file_type(gguf.LlamaFileType.MOSTLY_Q4_K_M)
-    add_tokenizer(writer)
-    shapes = [*_shapes(layers, hidden, feed), *([] if tied else [("output.weight", (VOCAB, hidden))])]
+    add_tokenizer(writer, vocab)
+    shapes = [*_shapes(layers, hidden, feed, vocab), *([] if tied else [("output.weight", (vocab, hidden))])]
     for name, (*rows, columns) in shapes:
         if rows:
             writer.add_tensor_info(
@@ -72,9 +76,9 @@ def write_random_gguf(path: Path, layers: int = 28, *, hidden: int = 3072, feed:
     return path
 
 
-def _shapes(layers: int, hidden: int, feed: int) -> Iterator[tuple[str, tuple[int, ...]]]:
+def _shapes(layers: int, hidden: int, feed: int, vocab: int) -> Iterator[tuple[str, tuple[int, ...]]]:
     keys = HEAD * KV_HEADS
-    yield "token_embd.weight", (VOCAB, hidden)
+    yield "token_embd.weight", (vocab, hidden)
     for layer in range(layers):
         yield f"blk.{layer}.attn_norm.weight", (hidden,)
         yield f"blk.{layer}.ffn_norm.weight", (hidden,)

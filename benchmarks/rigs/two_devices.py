@@ -11,7 +11,7 @@ import statistics
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -44,6 +44,7 @@ class TwoDevices:
 
     ``spare_ready_s`` counts from the first answer, and is None if the kill came first. ``early_speed`` is the tokens a second
     of the answers before the kill, against those of the same room once it has both spares; None if that was not measured.
+    ``first_speed`` is the same for the first of them. ``killed_s`` counts from the first token.
     """
 
     first_answer_s: float
@@ -54,6 +55,8 @@ class TwoDevices:
     spare_ready_s: float | None
     tokens_per_s: float
     early_speed: float | None
+    first_speed: float | None
+    killed_s: float
     stall_s: float
     same_text: bool
 
@@ -66,6 +69,7 @@ def measure(
     questions_s: float = 120.0,
     later: bool = True,
     capacity: float = CAPACITY,
+    flags: Sequence[str] = (),
 ) -> TwoDevices:
     """Measure the version in the folder ``code``, with a ``model`` that it has pulled into the ``models`` folder ``store``.
 
@@ -73,7 +77,8 @@ def measure(
     `TwoDevices.early_speed`.
     """
     spec = ModelStore(store).get(model).spec
-    with _room(store, model, code, "--capacity-mb", str(int(capacity * spec.stored_bytes(spec.whole) / MB))) as room:
+    capacity_mb = int(capacity * spec.stored_bytes(spec.whole) / MB)
+    with _room(store, model, code, "--capacity-mb", str(capacity_mb), *flags) as room:
         return _play(room, questions_s, later=later)
 
 
@@ -107,16 +112,20 @@ def _play(room: LocalRoom, questions_s: float, *, later: bool) -> TwoDevices:
     answered_at = time.monotonic()
     spared_at: list[float] = []
     threading.Thread(target=_note_spare, args=[room, spared_at, answered_at + questions_s], daemon=True).start()
-    early = []
-    while not early or time.monotonic() < answered_at + questions_s:
+    early = [_answer(room, 1)]
+    # Stop one response early, so that the kill within the next one comes close to its time.
+    while time.monotonic() + (early[-1].times[-1] - early[-1].began) < answered_at + questions_s:
         early.append(_answer(room, 1 + len(early)))
     struck = _answer(room, 1, on_token=lambda tokens: tokens == STRUCK_AT and room.kill("n2"))
+    settled = _tokens_per_s(_later_answers(room)) if later else None
     return TwoDevices(
         first_answer_s=answered_at - began,
         **_speeds(before, after),
         spare_ready_s=spared_at[0] - answered_at if spared_at else None,
         tokens_per_s=_tokens_per_s(early),
-        early_speed=_tokens_per_s(early) / _tokens_per_s(_later_answers(room)) if later else None,
+        early_speed=settled and _tokens_per_s(early) / settled,
+        first_speed=settled and _tokens_per_s(early[:1]) / settled,
+        killed_s=struck.times[STRUCK_AT - 1] - answered_at,
         stall_s=max(struck.gaps_ms[STRUCK_AT - 1 :]) / 1000,
         same_text=struck.tokens == early[0].tokens,
     )

@@ -27,7 +27,7 @@ import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -35,6 +35,7 @@ import gguf
 import numpy as np
 
 from benchmarks import Recorder
+from benchmarks.rigs import versions
 from benchmarks.rigs.gguf_file import FOLDER, pulled
 from benchmarks.rigs.growing_chat import (
     GrowingChat,
@@ -56,7 +57,7 @@ from meshd.vocabulary import MB
 from tests.devices.supplies.trained_models import granite
 from tests.inference.llama.kernels import attention_scaling
 from tests.models.real_shapes import write_wide
-from tests.released.checkout import ROOT, SIXTH_RELEASE, code_from, export
+from tests.released.checkout import ROOT, SIXTH_RELEASE, code_from
 
 V4_FLASH = "deepseek-v4-flash"
 # The real model has 256 experts. With fewer, the rows of a batch share more of them, which makes batches cheaper.
@@ -110,22 +111,13 @@ def sparse_file(family):
 
 
 @contextmanager
-def released_code():
-    """Yield a folder with the package of `RELEASE` and its compiled kernels."""
-    with tempfile.TemporaryDirectory() as folder:
-        with code_from(export(RELEASE, Path(folder))):
-            subprocess.run([sys.executable, "-m", "meshd.install.kernels", "best"], check=True)
-        yield Path(folder)
-
-
-@contextmanager
 def node(file, *, released=False):
     """Yield a room with one ready node. The release has its own store, into which it pulls the model itself."""
-    with ExitStack() as stack:
-        with code_from(stack.enter_context(released_code())) if released else nullcontext():
-            model = pulled(file, FOLDER / RELEASE if released else FOLDER)
-            capacity_mb = KV_MB + 2 * model.spec.weight_bytes(model.spec.whole) // MB
-            room = stack.enter_context(LocalRoom(model.name, model.path.parent))
+    version = versions.release(RELEASE) if released else versions.CURRENT
+    model = version.pulled(file)
+    capacity_mb = KV_MB + 2 * model.spec.weight_bytes(model.spec.whole) // MB
+    with LocalRoom(model.name, model.path.parent) as room:
+        with code_from(version.code):
             room.add("n1", "--offline", "--draft", "off", "--threads", str(THREADS), "--capacity-mb", str(capacity_mb))
         wait_until_admitted(room)
         with room.client() as client:
@@ -303,8 +295,7 @@ def _compile_time(code, _number):
 
 
 def compile_kernels(_subject):
-    with released_code() as release:
-        yield from compare({"meshd": ROOT, "release": release}, _compile_time, rounds=1)
+    yield from compare({"meshd": ROOT, "release": versions.release(RELEASE).code}, _compile_time, rounds=1)
 
 
 def _selected(families):

@@ -7,56 +7,43 @@
     losses    in those rooms, a draft model that is never right, and eight clients at once; against ``"drafts": false``
     recurrent the rooms of `recurrent.py`, which has models of its own
 
-A room is ``devices:kind:delay``. The layers are ``divided``, or ``whole`` on each device, and a frame takes ``delay`` ms.
-Each is a cgroup with 0.4 of a core and one thread, in a network namespace, and pays for its own draft. The room and the reference
-take turns, and a ratio is the median of ``ONE_ANSWER_ROUNDS`` (5). ``right`` is the share of the tokens that were guessed, and
-``limit`` the ratio which that allows if guesses and links were free. ``planned`` is the speed that `meshd plan` expects,
-as a share of the measured one.
+Each device is a cgroup with 0.4 of a core and one thread, in a network namespace, and pays for its own draft. A ratio is the
+median of ``ONE_ANSWER_ROUNDS`` (5). `rigs/single_response.py` explains the rooms' names and the rows. Here, ``limit`` leaves
+out the control, which the benchmark `overhead` adds.
 """
 
-import json
 import os
 import shutil
 import statistics
-import subprocess
-import sys
 import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing
 from functools import partial
-from itertools import pairwise
 
 import gguf
 import numpy as np
 
-from benchmarks import Recorder
-from benchmarks.rigs.cgroups import ProcessorShare
-from benchmarks.rigs.delay import delayed
+from benchmarks import Recorder, ratio_fields
+from benchmarks.rigs.device_room import chat
 from benchmarks.rigs.gguf_file import pulled
+from benchmarks.rigs.single_response import Workload, lone_devices, measure_room, named_rooms
 from benchmarks.speed import recurrent
-from benchmarks.speed.replicas import CORES, limited_room
-from benchmarks.speed.server import CODE, DRAFT, PROSE, file_of
-from meshd.chain.routing.speedup import token_s
-from meshd.cli.chaos.box import boxed
+from benchmarks.speed.server import DRAFT, PROSE, file_of
 from meshd.inference.llama_engine.kernels.choice import choose_kernels
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.worker.stage import Item
-from meshd.vocabulary import MB, LayerRange
+from meshd.vocabulary import MB
 
 MODEL = os.environ.get("ONE_ANSWER_MODEL", "1.7B-Q4_K_M")
 PARTS = os.environ.get("ONE_ANSWER_PARTS", "rows,devices,losses,recurrent").split(",")
 CONTEXTS = [int(tokens) for tokens in os.environ.get("ONE_ANSWER_CONTEXTS", "64,2048").split(",")]
 ROOMS = os.environ.get("ONE_ANSWER_ROOMS", "1:whole:0,2:divided:0,4:divided:0,4:whole:0,4:divided:5,4:whole:5")
 ROUNDS = int(os.environ.get("ONE_ANSWER_ROUNDS", "5"))
-KINDS = {"prose": (PROSE, 0.7), "code": (CODE, 0.0)}  # questions and temperature
 ROWS = (1, 2, 3, 4)
 STEPS = 15  # of each size
 TOKENS = 64
 CLIENTS = 8
-READY_S = 900
-# Replaces the `ip netns exec NAME` behind it, which would mount another /sys and so hide a node's quota from it.
-KEEPING_SYS = ["sh", "-c", 'name=$4; shift 4; exec nsenter "--net=/run/netns/$name" "$@"', "sh"]
 
 
 def run():
@@ -66,13 +53,13 @@ def run():
     if "rows" in PARTS:
         _rows(recorder, pulled(file_of(MODEL)))
     if "devices" in PARTS:
-        model = pulled(file_of(MODEL))
-        with limited_room(model, [model.spec.whole]) as lone:
+        work = Workload(file_of(MODEL), file_of(DRAFT), ROUNDS, TOKENS)
+        with lone_devices(work, work.versions) as (lone,):
             for room in ROOMS.split(","):
-                _devices(recorder, model, room, lone)
+                measure_room(recorder.row, work, room, lone)
     if "losses" in PARTS:
         for room in ROOMS.split(","):
-            _losses(recorder, pulled(file_of(MODEL)), room)
+            _losses(recorder, room)
 
 
 def _rows(recorder, model):
@@ -97,48 +84,7 @@ def _rows(recorder, model):
             recorder.row(model=model.name, kernels=kernels.name, context=context, one_row_ms=1000 * one_s, **ratios)
 
 
-def _devices(recorder, model, name, lone):
-    devices = int(name.split(":")[0])
-    draft = pulled(file_of(DRAFT))
-    with _room(model, name, draft) as box:
-        with box.inside():
-            planned = _planned(box.room, model, draft)
-        for text, (questions, temperature) in KINDS.items():
-            ratios = []
-            shares = []
-            speeds = []
-            for question in questions[:ROUNDS]:
-                with box.inside():
-                    got = _ask(box.room, question, temperature, TOKENS)
-                plain = _ask(lone, question, temperature, TOKENS // 5)  # its speed does not depend on the text
-                if got["tokens"][: len(plain["tokens"])] != plain["tokens"]:
-                    raise RuntimeError(f"{question!r}: the room changed the answer")
-                ratios.append(round(got["timings"]["tokens_per_s"] / plain["timings"]["tokens_per_s"], 2))
-                speeds.append(got["timings"]["tokens_per_s"])
-                shares.append(got["drafts"]["accepted"] / len(got["tokens"]))
-            right = statistics.median(shares)
-            recorder.row(
-                room=name,
-                text=text,
-                ratio=statistics.median(ratios),
-                ratios=ratios,
-                tokens_per_s=statistics.median(speeds),
-                planned=planned[text] / statistics.median(speeds),
-                right=right,
-                limit=1 / token_s([1 / devices] * devices, 0.0, right) if devices > 1 else None,
-                route=[hop["layers"] for hop in got["route"]],
-                drafts=got["drafts"],
-            )
-
-
-def _planned(room, model, draft):
-    words = "plan", model.name, "--json", "--draft", draft.name, "--url", room.nodes["n1"].url
-    variables = os.environ | {"MESHD_API_KEY": room.key, "MESHD_STATE_DIR": str(model.path.parent.parent)}
-    printed = subprocess.check_output([sys.executable, "-m", "meshd", *words], env=variables)
-    return json.loads(printed)["speed"]["with_guesses"]
-
-
-def _losses(recorder, model, name):
+def _losses(recorder, name):
     def alone(room, question, drafts):
         return _ask(room, question, 0.7, TOKENS // 2, drafts=drafts)["timings"]["tokens_per_s"]
 
@@ -148,13 +94,13 @@ def _losses(recorder, model, name):
             answers = [people.submit(ask) for _ in range(CLIENTS)]
         return CLIENTS / max(answer.result()["timings"]["total_ms"] for answer in answers)
 
-    for what, draft, speed in (("never right", _wrong_draft(), alone), ("clients", pulled(file_of(DRAFT)), together)):
-        with _room(model, name, draft) as box, box.inside():
+    for what, draft, speed in (("never right", _wrong_draft(), alone), ("clients", file_of(DRAFT), together)):
+        with named_rooms(Workload(file_of(MODEL), draft, ROUNDS, TOKENS), name) as (room,), room.in_use():
             ratios = []
             for question in PROSE[:ROUNDS]:
-                _ask(box.room, question, 0.7, 1)  # so that neither reads the prompt
-                ratios.append(round(speed(box.room, question, True) / speed(box.room, question, False), 2))
-        recorder.row(room=name, text=what, ratio=statistics.median(ratios), ratios=ratios)
+                _ask(room, question, 0.7, 1)  # so that neither reads the prompt
+                ratios.append(speed(room, question, True) / speed(room, question, False))
+        recorder.row(room=name, text=what, **ratio_fields(ratios))
 
 
 def _wrong_draft():
@@ -166,32 +112,8 @@ def _wrong_draft():
         table[:] = np.roll(table, 1000, axis=0)
         table.flush()
         unfinished.replace(path)
-    return pulled(path)
-
-
-@contextmanager
-def _room(model, name, draft):
-    """The room ``name``, after its first answer."""
-    count, kind, delay_ms = name.split(":")
-    devices = int(count)
-    delay_s = float(delay_ms) / 1000
-    layers = model.spec.num_layers
-    edges = pairwise(layers * number // devices for number in range(devices + 1))
-    ranges = [LayerRange(*edge) for edge in edges] if kind == "divided" else [model.spec.whole] * devices
-    places = {f"n{number}": held for number, held in enumerate(ranges, 1)}
-    flags = "--threads", "1", "--capacity-mb", "3000", "--draft", draft.name
-    with ExitStack() as stack:
-        through = {name: stack.enter_context(ProcessorShare(name, CORES)).within + KEEPING_SYS for name in places}
-        box = stack.enter_context(boxed(model.name, places, *flags, store=model.path.parent, through=through))
-        if delay_s:
-            stack.enter_context(delayed(box.net, delay_s))
-        with box.inside():
-            box.room.wait(nodes=devices, replicas=ranges.count(ranges[0]), timeout_s=READY_S)
-            _ask(box.room, "Tell me about bees.", 0.7, TOKENS // 2)
-        yield box
+    return path
 
 
 def _ask(room, question, temperature, tokens, **more):
-    body = {"messages": [{"role": "user", "content": question}], "temperature": temperature, "seed": 7}
-    with room.client("n1", timeout_s=READY_S) as client:
-        return client.post("/chain", {**body, "max_tokens": tokens, **more})
+    return room.post("/chain", chat(question, temperature, tokens) | more)

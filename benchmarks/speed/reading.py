@@ -21,8 +21,9 @@ from contextlib import closing
 from itertools import pairwise
 
 from benchmarks import Recorder
+from benchmarks.rigs.device_room import processor_ms
 from benchmarks.rigs.gguf_file import pulled
-from benchmarks.speed.replicas import READY_S, limited_room, processor_ms
+from benchmarks.speed.replicas import READY_S, limited_room
 from benchmarks.speed.server import TOPICS, file_of
 from meshd.vocabulary import LayerRange
 

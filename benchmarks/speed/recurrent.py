@@ -23,12 +23,12 @@ import numpy as np
 
 from benchmarks import Recorder
 from benchmarks.rigs.cgroups import ProcessorShare
+from benchmarks.rigs.device_room import CORES
 from benchmarks.rigs.gguf_file import FOLDER, pulled
 from benchmarks.rigs.random_gguf import add_tokenizer
 from benchmarks.rigs.random_qwen import Shape, random_qwen
 from benchmarks.rigs.stand_in_head import stand_in
 from benchmarks.speed.hop_cost import new_mesh_key
-from benchmarks.speed.replicas import CORES
 from meshd.cli.local_room import LocalRoom
 from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import LayerRange

@@ -13,28 +13,22 @@ import itertools
 import json
 import os
 import statistics
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 
 import numpy as np
-import psutil
 
 from benchmarks import Recorder
-from benchmarks.rigs.cgroups import ProcessorShare
+from benchmarks.rigs.device_room import DeviceRoom, processor_ms
 from benchmarks.rigs.gguf_file import pulled
-from benchmarks.speed.hop_cost import new_mesh_key
 from benchmarks.speed.server import TOPICS, file_of
-from meshd.cli.local_room import LocalRoom
 
 MODELS = os.environ.get("REPLICAS_MODELS", "135M-Q8_0").split(",")
 NODES = [int(word) for word in os.environ.get("REPLICAS_NODES", "2,4").split(",")]
 ROUNDS = int(os.environ.get("REPLICAS_ROUNDS", "5"))
 ANSWERS = int(os.environ.get("REPLICAS_ANSWERS", "1"))
-CORES = 0.4
 CLIENTS_A_NODE = 4
 TOKENS = 32
 READY_S = 600
@@ -73,17 +67,9 @@ def room_of(model, nodes):
 
 @contextmanager
 def limited_room(model, ranges):
-    """A room with a node of `CORES` for each of the ``ranges``."""
-    nodes = len(ranges)
-    with ExitStack() as stack:
-        shares = [stack.enter_context(ProcessorShare(f"{index}-of-{nodes}", CORES)) for index in range(nodes)]
-        key = new_mesh_key(Path(stack.enter_context(tempfile.TemporaryDirectory())))
-        common = [*key, "--threads", "1", "--draft", "off", "--capacity-mb", "2000"]
-        room = stack.enter_context(LocalRoom(model.name, model.path.parent, common=common))
-        for number, (share, layers) in enumerate(zip(shares, ranges, strict=True), 1):
-            room.add(f"n{number}", "--layers", str(layers), through=share.within)
-        room.wait(nodes=nodes, replicas=ranges.count(ranges[0]), timeout_s=READY_S)
-        yield room
+    """A room with a slow device for each of the ``ranges``."""
+    with DeviceRoom(model, "--draft", "off", "--capacity-mb", "2000") as devices, devices.start(ranges).in_use():
+        yield devices.room
 
 
 def crowd(room):
@@ -109,14 +95,6 @@ def _ask(address):
     if not events or not events[-1].get("usage"):
         raise RuntimeError(f"an answer failed: {text[-300:]}")
     return events[-1]["usage"]["completion_tokens"]
-
-
-def processor_ms(room):
-    """The processor time so far: one row for the daemons and one for their workers, with a column for each node."""
-    daemons = [psutil.Process(node.process.pid) for node in room.nodes.values()]
-    own_s = [sum(daemon.cpu_times()[:2]) for daemon in daemons]
-    workers_s = [sum(sum(worker.cpu_times()[:2]) for worker in daemon.children()) for daemon in daemons]
-    return 1e3 * np.array([own_s, workers_s])
 
 
 def _medians(rounds):

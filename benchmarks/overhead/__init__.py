@@ -1,0 +1,1 @@
+"""The benchmark `overhead`, and its parts."""
