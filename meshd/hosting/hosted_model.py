@@ -65,6 +65,7 @@ class NodeFacts:
     # This function takes the digest of a model on the room's model list, and returns the reason why each node does not
     # serve that model, keyed by node name. It returns None if the model is not listed.
     left_out: Callable[[str], Mapping[str, Reason] | None] = field(default=lambda _digest: None, compare=False)
+    without_architecture: Callable[[str], Mapping[str, Reason]] = field(default=lambda _digest: {}, compare=False)
 
     @property
     def state(self) -> ModelState:

@@ -16,9 +16,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from meshd.inference.llama_engine import architecture_probe
 from meshd.inference.llama_engine.devices import llama_may_have_gpus
-from meshd.inference.llama_engine.location import library_folder, unfinished_mark
+from meshd.inference.llama_engine.location import chosen_folder, library_folder, unfinished_mark
 from meshd.models.dtypes import DTYPES
+from meshd.models.gguf.architectures import ARCHITECTURES
 from meshd.vocabulary import MB, ModelSpec
 
 # Each engine's base memory use (`EngineKind.runtime_mb`) was measured with a vocabulary of this size.
@@ -146,6 +148,15 @@ ENGINES: Final[Mapping[str, EngineKind]] = {
 def engine_of(dtype: str) -> EngineKind:
     """Return the engine that runs models of this dtype."""
     return ENGINES[DTYPES[dtype].engine]
+
+
+def missing_architecture(architecture: str, needs_llama: str = "") -> str:
+    """Return the error message if this device's llama.cpp lacks a GGUF's architecture, or else "". This call blocks."""
+    is_surely_known = architecture in ARCHITECTURES and chosen_folder() is None
+    if not architecture or is_surely_known or not architecture_probe.is_unknown(architecture):
+        return ""
+    command = f"meshd install gguf --llama {needs_llama or 'RELEASE'}"
+    return f"its llama.cpp lacks the architecture {architecture!r}: run `{command}` there"
 
 
 def why_not_from_disk(spec: ModelSpec) -> str:

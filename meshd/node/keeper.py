@@ -29,7 +29,7 @@ from meshd.errors import (
     StoreFull,
 )
 from meshd.hosting.replica.last_range import write_last_range
-from meshd.inference.engines import ENGINES
+from meshd.inference.engines import ENGINES, missing_architecture
 from meshd.links.codec import pack
 from meshd.links.fault import UnknownStreamKind
 from meshd.links.interface import Links, Message, Stream
@@ -189,6 +189,9 @@ class KeeperService:
         if isinstance(request, messages.DeleteDownload):
             await self._delete_downloads(request.name)
             return Acknowledged()
+        architecture = request.architecture if isinstance(request, messages.AskShare) else ""
+        if architecture and (missing := await trio.to_thread.run_sync(missing_architecture, architecture)):
+            raise LocalError(missing)
         self._lease(request, sender)
         share = KeptShare(self._store, request.name, request.version)
         if isinstance(request, messages.RecordShare):

@@ -228,7 +228,8 @@ class NodeReport(Struct, frozen=True):
     Reports are sent directly to peers and never relayed.
 
     - ``serial`` orders the reports since the node started.
-    - ``troubles`` maps a listed model's name to the reason why the node does not serve it.
+    - ``troubles`` maps a listed model's name to the reason why the node does not serve it. A model whose architecture
+      the node lacks also appears under its digest, even if it is not listed.
     - ``codes`` holds the reason codes for ``troubles``. Older releases omit it.
     - ``pulled`` lists the models that are complete in the node's store.
     - ``contexts`` gives, by digest, the context length that the room would allow each pulled model that is not served.

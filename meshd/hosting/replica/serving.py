@@ -31,7 +31,7 @@ from meshd.hosting.spares.spare_store import SpareStore
 from meshd.hosting.stored.integrity import IntegrityService
 from meshd.hosting.wakeup import Wakeup
 from meshd.inference.engine import Engine
-from meshd.inference.engines import engine_of
+from meshd.inference.engines import engine_of, missing_architecture
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import HandOver, Loader
 from meshd.inference.text.client import GrammarCompiler, TextEngine
@@ -99,6 +99,7 @@ class ServingService:
         self._problem = NO_REASON  # This explains why the tokenizer is not running.
         self._text_tried = trio.Event()  # This is set after the first attempt to start the tokenizer.
         self._engines_changed = Wakeup()
+        self.unknown_architecture = ""  # If this device's llama.cpp lacks the model's architecture, this says so.
         self._order_tokenizer, self._tokenizer_orders = trio.open_memory_channel[bool](0)
 
     @property
@@ -122,12 +123,12 @@ class ServingService:
 
     @property
     def lacking(self) -> str:
-        """A message that names the missing inference engine, or "". A node without the engine is assigned no layers."""
+        """A message that names the missing inference engine or architecture, or "". Such a node is assigned no layers."""
         local = self.served.local
         if local is None or local.folder is None:
             return ""
         kind = engine_of(local.spec.dtype)
-        return "" if kind.installed else kind.missing(local.spec.dtype)
+        return self.unknown_architecture if kind.installed else kind.missing(local.spec.dtype)
 
     @property
     def capability(self) -> Capability:
@@ -199,6 +200,7 @@ class ServingService:
             served = self._local
             # At this point `self.placement` is still the CPU-only placement, which `place` takes as its baseline.
             placing = partial(place, self._config, served, self.placement)
+            await self._check_architecture()
             self.placement = await placing()
             await self._disk.measure()
             with suppress(MeshdError):  # The next load reports any store failure.
@@ -223,6 +225,12 @@ class ServingService:
             with self._memory.shared_with(replica):
                 self.served.changed.emit()
                 await self._elect(nursery, served, replica, placing)
+
+    async def _check_architecture(self) -> None:
+        if self._local.architecture:
+            self.unknown_architecture = await trio.to_thread.run_sync(
+                missing_architecture, self._local.architecture, self._local.needs_llama, abandon_on_cancel=True
+            )
 
     async def _start_text(self, nursery: trio.Nursery, served: LocalModel) -> bool:
         """Start the tokenizer. Return False if the attempt should be retried, and True on success or permanent failure."""
@@ -267,8 +275,9 @@ class ServingService:
 
     async def _elect(self, nursery: trio.Nursery, served: LocalModel, replica: Replica, placing: Placing) -> None:
         """Negotiate this node's layer range with its peers and keep those layers loaded, until cancelled."""
-        if self.lacking:
+        while self.lacking:
             await self._await_engine(nursery, served)
+            await self._check_architecture()
             self._move(replica, await placing())
         if self._config.layers is not None:
             settings = ElectionSettings.of(self._config, served.stride)

@@ -63,6 +63,7 @@ def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
     present = present_members(directory.focused(hive.digest))
     serving = [member for member in present if member.advert.offer.digest == hive.digest and hive.digest]
     left_out = facts.left_out(hive.digest)
+    unused = left_out or facts.without_architecture(hive.digest)
     trial = trial_progress(serving, hive.digest)
     loads = _coming(serving)
 
@@ -99,7 +100,7 @@ def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
         ],
         not_admitted=[NodeRemark(name(member), _why_not_admitted(member)) for member in _not_admitted(hive, serving)],
         listed=left_out is not None,
-        left_out=[NodeRemark(node, reason.text) for node, reason in (left_out or {}).items()],
+        left_out=[NodeRemark(node, reason.text) for node, reason in unused.items()],
         entries=[name(member) for member in serving if member.advert.entry and not member.advert.draining],
         others=_others(present, hive.digest),
         arriving=arriving(hive.missing, [*loads, *spare_report.starting(directory, hive, loads)]),

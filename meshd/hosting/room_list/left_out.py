@@ -37,6 +37,14 @@ class LeftOut:
                 found[self._roster.directory.label(member.node_id)] = why
         return found | self.without_kv_type(digest)
 
+    def without_architecture(self, digest: str) -> dict[str, Reason]:
+        """Return the nodes whose llama.cpp lacks the architecture of a model, whether or not the model is listed."""
+        return {
+            self._roster.directory.label(member.node_id): why
+            for member, report in self._list.reports()
+            if report is not None and (why := report.trouble(digest))
+        }
+
     def without_kv_type(self, digest: str) -> dict[str, Reason]:
         """Return the nodes whose meshd version does not support a model's KV cache type, as a map from name to reason."""
         if self._list.table.kv_type(digest) == F16:

@@ -65,6 +65,9 @@ class ListReporter:
         )
         situation = self._hosting.situation()
         problems = {record.model.name: self._problem(record, situation) for record in self._list.table.listed()}
+        for host in self._hosts:
+            if host.serving.unknown_architecture and len(problems) < MAX_LISTED:
+                problems[host.digest] = Reason(ReasonCode.NO_ENGINE, host.serving.unknown_architecture)
         self._list.report(report.with_reasons(problems))
 
     def _typed(self) -> dict[str, str]:
@@ -122,6 +125,8 @@ class ListReporter:
         lacking = slot.host.serving.lacking
         if not lacking:
             return slot.host.serving.obstacle
+        if slot.host.serving.unknown_architecture:
+            return Reason(ReasonCode.NO_ENGINE, lacking)
         obstacle = self._engines.obstacle()
         if not obstacle:
             return INSTALLING

@@ -144,7 +144,7 @@ def make_manifest(
     # If earlier releases can run this model unsharded, its digest must equal the one that they compute, so the
     # description of its shard boundaries is left out of the digest. This does not apply to models that need a separate
     # cache per session (`own_caches`), which those releases cannot run. In `EXTENDED_FORMAT`, it is always left out.
-    divided = bool(survey and survey.division and (survey.division.is_extended or not survey.own_caches))
+    divided = survey is not None and survey.is_divided_form
     return Manifest(
         spec=replace(spec, digest=digest_of(config, tokenizer, records, spec.dtype, None if divided else survey)),
         source=source,

@@ -37,7 +37,9 @@ OWN_CACHES_FORMAT: Final = 4
 DIVIDED_FORMAT: Final = 5
 # Format 6 is like format 5, but earlier releases would build its shards wrongly (`Division.is_extended`).
 EXTENDED_FORMAT: Final = 6
-NEWEST_FORMAT: Final = EXTENDED_FORMAT
+# Format 7 is used if the pinned llama.cpp lacks the architecture. Earlier releases would claim layers and fail to load.
+UNPINNED_FORMAT: Final = 7
+NEWEST_FORMAT: Final = UNPINNED_FORMAT
 DIGEST_CHARS: Final = 32  # Digests are truncated to 128 bits, because node advertisements carry them.
 
 TOKENIZER_FILES: Final = (
@@ -189,6 +191,8 @@ def _digest_in(dtype: str, stored: str) -> str:
 
 def format_of(manifest: Manifest) -> int:
     """Return the lowest format number that can represent the manifest."""
+    if manifest.survey and manifest.survey.needs_llama:
+        return UNPINNED_FORMAT
     division = manifest.survey.division if manifest.survey else None
     if division and division.is_extended:
         return EXTENDED_FORMAT
@@ -250,6 +254,8 @@ def parse_manifest_untrusted(text: bytes) -> Manifest:
         division = survey.division
         if division and not (division.fits(count) and division.width == manifest.spec.hidden_size):
             raise ModelRefused(f"{MANIFEST_FILE} is damaged: its division is not one of this model")
+        if survey.needs_llama:
+            manifest = replace(manifest, divided=survey.is_divided_form)
     if manifest.divided and not (survey and survey.division):
         raise ModelRefused(f"{MANIFEST_FILE} is damaged: it lacks its division")
     if document["format"] != format_of(manifest):

@@ -16,7 +16,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Annotated, Any, Final
+
+from msgspec import Meta
 
 from meshd.errors import ModelRefused
 from meshd.models.dtypes import GGUF
@@ -110,7 +112,8 @@ class Survey:
     and ``states`` is the size in bytes of a session's recurrent state. ``span`` is the sliding window size of the
     layers in ``windowed``. ``stride`` is 0 if the model cannot be sharded. ``own_caches`` means that llama.cpp cannot
     share part of a cache, so each session has its own. ``division`` describes the shard boundaries of a model that
-    needs extra rules. The other fields match those of `Architecture`.
+    needs extra rules. If the pinned llama.cpp lacks the architecture, ``needs_llama`` is the value of ``--llama`` that
+    the model was surveyed with. The other fields match those of `Architecture`.
     """
 
     cached: tuple[Size, ...]
@@ -123,6 +126,12 @@ class Survey:
     output: NodeName = ""
     own_caches: bool = False
     division: Division | None = None
+    needs_llama: Annotated[str, Meta(pattern=r"\A[0-9A-Za-z]{0,32}\Z")] = ""
+
+    @property
+    def is_divided_form(self) -> bool:
+        """Whether the model is sharded by extra rules that its digest does not cover (`Manifest.divided`)."""
+        return self.division is not None and (self.division.is_extended or not self.own_caches)
 
 
 PLANNED_STATES: Final = 13

@@ -11,6 +11,7 @@ import importlib.util
 import json
 import os
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -34,6 +35,11 @@ def survey_gguf(model: Gguf, folder: Path) -> Survey | None:
     """Inspect ``model``, whose config is in ``folder``, in llama.cpp. Returns None if that is not needed."""
     if not needs_survey(model):
         return None
+    return replace(_best_survey(model, folder), needs_llama=_needed_library(model.metadata["general.architecture"]))
+
+
+def _best_survey(model: Gguf, folder: Path) -> Survey:
+    """Inspect a model with more and more sharding rules, until it can be sharded or none are left."""
     survey = _plain_survey(model, folder)
     if survey is None:
         return _run_inspection(model, folder, "--divide", "--own-caches")
@@ -43,6 +49,16 @@ def survey_gguf(model: Gguf, folder: Path) -> Survey | None:
     if not survey.stride and f"{model.metadata['general.architecture']}.{INDEXER_TYPES}" in model.metadata:
         survey = _run_inspection(model, folder, "--divide", "--needs-indexer")
     return survey
+
+
+def _needed_library(architecture: str) -> str:
+    command = module_command("meshd.inference.llama_engine.architecture_probe", architecture, "--needed")
+    try:
+        child = subprocess.run(command, capture_output=True, timeout=_LIMIT_S, check=True)  # noqa: S603 - runs a meshd module, without a shell
+    except subprocess.SubprocessError:
+        # If the pinned library does not load, nothing shows that it knows the architecture.
+        return "RELEASE"
+    return child.stdout.decode()
 
 
 def _plain_survey(model: Gguf, folder: Path) -> Survey | None:
@@ -74,8 +90,8 @@ def _run_inspection(model: Gguf, folder: Path, *flags: str) -> Survey:
     output = child.stderr.decode(errors="replace").strip().splitlines() or [f"exit {child.returncode}"]
     if "unknown model architecture" in output[-1]:
         raise ModelRefused(
-            f"{refusal}: the llama.cpp of this meshd does not know it, so it is probably newer. "
-            "Upgrade meshd (docs/upgrade.md), or take another model: `meshd search WORDS` finds some"
+            f"{refusal}: this device's llama.cpp does not know it, so it is probably newer. "
+            "Run `meshd install gguf --llama RELEASE` with a release that does (docs/llama-versions.md)"
         )
     if child.returncode == 1:
         raise ModelRefused(f"{refusal}: {output[-1]}")

@@ -57,8 +57,11 @@ class ShareRequest(_Request, frozen=True):
 class AskShare(ShareRequest, frozen=True):
     """Requests a node's free space and download progress (`ShareState`).
 
-    The node also stops any recording of reference outputs that an earlier pull left running.
+    The node also stops any recording of reference outputs that an earlier pull left running. It refuses if its
+    llama.cpp lacks the model's ``architecture``.
     """
+
+    architecture: Annotated[str, Meta(max_length=256)] = ""
 
 
 class WritePiece(ShareRequest, frozen=True):

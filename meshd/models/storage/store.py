@@ -129,6 +129,12 @@ class StoredModel:
             return "only a GGUF can, and this model is computed by torch"
         return "an embedder keeps none" if self.embedder else why_no_q8(facts.values)
 
+    @property
+    def architecture(self) -> str:
+        """llama.cpp's name for the model's architecture, or "" if the model is not a GGUF. Raises ModelRefused."""
+        facts = self._gguf_facts()
+        return facts.architecture if facts else ""
+
     def _gguf_facts(self) -> GgufFacts | None:
         if self.spec.dtype not in GGUF:
             return None
@@ -167,6 +173,8 @@ class LocalModel:
     manifest_format: int = 0  # Only nodes that read this manifest format can run the model.
     # These are the bytes of one recurrent state in each layer, if the spec counts the states as part of the weights.
     surveyed_states: tuple[int, ...] = ()
+    architecture: str = ""  # This is set only for a GGUF.
+    needs_llama: str = ""  # This is `Survey.needs_llama`.
 
     @classmethod
     def stored(cls, model: StoredModel) -> LocalModel:
@@ -183,6 +191,8 @@ class LocalModel:
             no_q8=model.no_q8,
             manifest_format=format_of(model.manifest),
             surveyed_states=tuple(model.manifest.survey.states) if model.manifest.survey else (),
+            architecture=model.architecture,
+            needs_llama=model.manifest.survey.needs_llama if model.manifest.survey else "",
         )
 
     @property

@@ -108,7 +108,7 @@ def test_a_survey_has_a_format_that_earlier_versions_refuse_and_is_checked(uncut
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("architecture", "why"), [("dream", "diffusion"), ("unheard-of", "newer. Upgrade meshd")])
+@pytest.mark.parametrize(("architecture", "why"), [("dream", "diffusion"), ("unheard-of", "newer. Run `meshd install gguf --llama RELEASE`")])
 def test_what_writes_no_text_token_by_token_is_refused_by_name(tmp_path, architecture, why):
     with pytest.raises(ModelRefused, match=f"'{architecture}' cannot be run: .*{why}"):
         pulled(tmp_path, architecture, layers=1)
