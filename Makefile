@@ -20,7 +20,7 @@ SYSTEM_ROOMS := tests/room/test_keyed.py \
 
 PLATFORM_TESTS := $(patsubst tests/devices/test_%.py,test-%,$(wildcard tests/devices/test_*.py))
 
-.PHONY: help demo kernels kernels-all wheel model test test-slow test-all test-system $(PLATFORM_TESTS) lint lint-platforms docs bench soak clean
+.PHONY: help demo kernels kernels-all wheel model test test-slow test-all test-system $(PLATFORM_TESTS) lint lint-platforms docs pin bench soak clean
 .DEFAULT_GOAL := help
 
 help: ## what can be made
@@ -115,6 +115,12 @@ docs: .venv/gguf ## regenerate the tables and charts of the manual (takes minute
 	$(BIN)/python -m tests.docs.configuration
 	$(BIN)/python -m benchmarks.charts
 	$(BIN)/python -m tests.docs.large_models
+
+pin: .venv/ready ## move the pin of llama.cpp to BINDINGS and RELEASE, and run its checks
+	$(BIN)/python -m tests.move_pin $(BINDINGS) $(RELEASE)
+	$(MAKE) test TESTS="tests/install tests/inference/llama tests/chain/copies tests/room/models/test_gguf.py"
+	$(BIN)/python -m tests.docs.architectures
+	$(MAKE) soak TESTS=tests/room/models/test_architectures.py
 
 bench: .venv/gguf kernels ## every benchmark, JSON lines under benchmarks/results
 	@$(BIN)/meshd pull smollm2-135m@bf16

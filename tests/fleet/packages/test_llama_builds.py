@@ -22,7 +22,7 @@ from meshd.fleet.packages.wheels import WheelSet
 from meshd.fleet.ssh import DeviceFailed, SshTransport
 from meshd.fleet.work import Fleet
 from meshd.inference.llama_engine import devices, location
-from meshd.install import llama
+from meshd.install import archives, llama
 from meshd.install.wheel import WHEEL_NAME, file_name, own_wheel, pack
 from tests.fleet.actions.equipping import KEY, Asker
 from tests.fleet.documents import device_facts
@@ -172,6 +172,9 @@ def test_a_chosen_engine_stays_until_the_model_changes(model, extra):
 
 def test_a_device_is_told_which_better_archives_it_did_not_get(tmp_path, monkeypatch):
     sent = []
+    _, *others = archives.ARCHIVES["Linux", "aarch64"]
+    unpinned = archives.Archive((archives.Download("cuda-13.5-arm64.tar.gz", ""),), "cuda")
+    monkeypatch.setitem(archives.ARCHIVES, ("Linux", "aarch64"), (unpinned, *others))
     monkeypatch.delenv("MESHD_LLAMA_ARCHIVE", raising=False)
     monkeypatch.setattr(LlamaBuilds, "_send", lambda _self, _worker, archive: sent.append(archive))
     platform = {"system": "Linux", "arch": "aarch64", "drivers": ["cuda", "vulkan"]}
