@@ -348,7 +348,14 @@ class Daemon:
             self.node, config=config, model_list=self.room_list, hosting=self.hosting, editor=editor, left_out=left_out
         )
         self.upgrades = UpgradeService(
-            *common, nursery, config=config, argv=argv, keyed=ring is not None, failure=failure, trouble=self._problem
+            *common,
+            nursery,
+            config=config,
+            argv=argv,
+            keyed=ring is not None,
+            failure=failure,
+            trouble=self._problem,
+            fetch_llama=self.engines.fetch_archive,
         )
         keeper = KeeperService(
             roster,

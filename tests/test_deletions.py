@@ -16,6 +16,7 @@ REASONS = {
         system.deletion:2 system.full_disk system.posix system.state_folder:1 system.windows""",
     "a temporary folder that this process has made, or a file in it": """
         cli.local_room:2 install.archives:1 install.source_build install.without_python:1 links.identity.certificates
+        inference.llama_engine.architecture_probe
         models.download.assemble:2 models.download.carry_over:1 models.download.draft_head_sources:1
         models.download.huggingface.hub_tensors models.download.projector_sources:1 models.storage.later_sidecar
         models.download.variant:1 models.formats.checkpoint models.formats.manifest models.gguf.convert
@@ -43,7 +44,7 @@ REASONS = {
         system.head_start cli.launch.trust models.download.repeated_import""",
     "an environment that meshd has made, its link, or a package in it": """
         fleet.device.environments:4 fleet.device.unpack install.bootstrap:5 install.engines:4 install.failed_trials:1
-        install.llama:3 install.overlay:1 install.removal:4 install.upgrade.builds:1 install.upgrade.service:1
+        install.llama:3 install.overlay:1 install.removal:4 install.upgrade.builds:1 install.upgrade.service:2
         install.upgrade.trial:1 install.chosen_llama:2""",
     "a boot or system file that meshd wrote, by its exact name": """
         fleet.preparations:2 install.services.launchd:2 install.services.script:1 install.services.systemd:1

@@ -1,7 +1,8 @@
 """Installs missing engines while the node runs, and shares llama.cpp archives with peers.
 
-Files are requested from peers by a hash that meshd or the device's owner has pinned, and anything else is discarded, so
-no member can make another run its code. The installation runs `meshd install` in a subprocess.
+Files are requested from peers by a hash that meshd or the device's owner has pinned, or that came with an upgrade which
+the owner allows. Anything else is discarded, so no member can make another run its code.
+The installation runs `meshd install` in a subprocess.
 """
 
 from __future__ import annotations
@@ -18,9 +19,10 @@ from meshd.directory import Roster
 from meshd.errors import BadFrame, MeshdError, NotFound, NotReady
 from meshd.eventlog import EventLog
 from meshd.inference.engines import EngineKind, engine_of, forget_installed
-from meshd.install import engines, llama
+from meshd.install import chosen_llama, engines, llama
 from meshd.install.bootstrap import OFFER_VARIABLE, InstallFailed
 from meshd.install.downloads import CHUNK_BYTES, Downloads
+from meshd.install.llama_choice import PINNED, LlamaChoice
 from meshd.install.shell import kill_tree
 from meshd.links.codec import Packed
 from meshd.links.interface import Links, Message, Stream
@@ -159,26 +161,26 @@ class EngineSupply:
 
     # --- sharing archives with peers ----------------------------------------------------------------------------------
 
-    async def fetch_archive(self) -> None:
-        """Download the preferred llama.cpp archive that peers have into the download folder of `meshd install`.
+    async def fetch_archive(self, chosen: LlamaChoice = PINNED, into: Downloads | None = None) -> None:
+        """Download the preferred llama.cpp archive that peers have, by default into the folder of `meshd install`.
 
         Only archives with a pinned hash are considered.
         """
-        for archive in await trio.to_thread.run_sync(engines.LlamaSources.of(self._config).candidates):
+        for archive in await trio.to_thread.run_sync(engines.LlamaSources.of(self._config).candidates, chosen):
             obstacle = await trio.to_thread.run_sync(engines.known_obstacle, archive)
             if obstacle or not archive.is_pinned:
                 continue
-            if all([await self._from_peers(file.sha256) for file in archive.files]):
+            if all([await self._from_peers(file.sha256, into or _downloads()) for file in archive.files]):
                 return
 
-    async def _from_peers(self, sha256: str) -> bool:
-        if await trio.to_thread.run_sync(_downloads().find, sha256):
+    async def _from_peers(self, sha256: str, into: Downloads) -> bool:
+        if await trio.to_thread.run_sync(into.find, sha256):
             return True
         for peer in [peer.node_id for peer in self._roster.directory.peers if peer.is_alive]:
             name = self._roster.directory.label(peer)
             try:
                 with trio.fail_after(FILE_TIMEOUT_S):
-                    await self._receive_untrusted(peer, sha256)
+                    await self._receive_untrusted(peer, sha256, into)
             except (InstallFailed, OSError) as error:
                 self._log.emit("install", level="warning", text=f"the archive of {name} is rejected: {error}")
             except (MeshdError, trio.TooSlowError):
@@ -189,11 +191,11 @@ class EngineSupply:
                 return True
         return False
 
-    async def _receive_untrusted(self, peer: NodeId, sha256: str) -> None:
+    async def _receive_untrusted(self, peer: NodeId, sha256: str, into: Downloads) -> None:
         with trio.fail_after(PIECE_TIMEOUT_S):
             stream = await (await self._links.get(peer)).open(ArchiveWanted(sha256).message(), bulk=True)
         try:
-            with _downloads().receiving(sha256) as incoming:
+            with into.receiving(sha256) as incoming:
                 while True:
                     with trio.fail_after(PIECE_TIMEOUT_S):
                         piece = await stream.receive()
@@ -207,7 +209,8 @@ class EngineSupply:
 
     async def serve(self, _peer: NodeId, message: Message, stream: Stream) -> None:
         """Handle a peer's request for a llama.cpp archive by streaming the file to it."""
-        path = trio.Path(_downloads().folder / ArchiveWanted.read_untrusted(message).sha256)
+        sha256 = ArchiveWanted.read_untrusted(message).sha256
+        path = trio.Path(chosen_llama.shared_files().get(sha256) or _downloads().folder / sha256)
         if not self._sending.available_tokens:
             raise NotReady("this node is sending its archive to others")
         stream.deprioritise()

@@ -64,6 +64,13 @@ def resolve(given: str) -> LlamaChoice:
     return _carried(folder) if (folder / CARRIED_FILE).exists() else _packed(folder)
 
 
+def carry(choice: LlamaChoice, folder: Path) -> Path:
+    """Write the file that makes ``folder`` a value of ``--llama`` for this choice, and return the file."""
+    folder.mkdir(parents=True, exist_ok=True)
+    write_whole(folder / CARRIED_FILE, msgspec.json.encode(choice))
+    return folder / CARRIED_FILE
+
+
 def _carried(folder: Path) -> LlamaChoice:
     try:
         choice = msgspec.json.decode((folder / CARRIED_FILE).read_bytes(), type=LlamaChoice)

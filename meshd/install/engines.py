@@ -77,6 +77,15 @@ class LlamaSources:
         return [each for each in suitable if self.gpu or not each.gpu]
 
 
+def why_not_carried(chosen: LlamaChoice) -> str:
+    """Return why this device cannot take the llama.cpp that another device chose, or "". This call blocks."""
+    if os.environ.get("LLAMA_CPP_LIB_PATH"):
+        return "LLAMA_CPP_LIB_PATH is set there"
+    if not ENGINES["llama"].installed:
+        return "it has no GGUF engine; run `meshd install gguf` there"
+    return chosen.misfit(archives.this_platform(), archives.cpu_features())
+
+
 def known_obstacle(archive: Archive) -> str:
     """Return why a prebuilt llama.cpp archive is already known not to work on this device, or "". This call blocks."""
     return archive.obstacle(archives.this_platform()) or failed_trials.recall(archive)
@@ -129,7 +138,9 @@ def install_engine(choice: str | None, sources: LlamaSources, library: str | Non
         )
     try:
         with _alone():
-            ensure_pip(_PYTHON)
+            # A device of a fleet may have neither pip nor a package index, and needs neither for a library alone.
+            if choice != "gguf" or not llama.has_bindings():
+                ensure_pip(_PYTHON)
             sources = _with_kept_offer(sources)
             former = location.chosen_folder()
             try:
@@ -297,7 +308,7 @@ def _chosen_llama(
     chosen: LlamaChoice, sources: LlamaSources, offered: offer.LlamaOffer | None = None
 ) -> InstalledEngine:
     """Install the best archive of a chosen llama.cpp, unless it is installed and works."""
-    gpus = _working_gpus(location.chosen_folder()) if chosen == chosen_llama.current() else None
+    gpus = _working_gpus(location.library_folder()) if chosen == chosen_llama.current() else None
     wanted = sources.candidates(chosen)
     if gpus is not None:
         wanted = [each for each in wanted if each.gpu and not gpus]

@@ -283,6 +283,7 @@ class ThisNode:
             yields=bool(self._config.yield_),
             yield_reason=self._yielding.reason,
             left_out=self._left_out.reasons,
+            without_architecture=self._left_out.without_architecture,
         )
 
     def _engines(self) -> list[Engine]:

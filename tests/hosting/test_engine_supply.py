@@ -13,7 +13,6 @@ from meshd.hosting.engine_supply import ArchiveWanted, EngineSupply, forbidden
 from meshd.inference.engines import ENGINES
 from meshd.install import engines, llama
 from meshd.links.interface import Message
-from meshd.vocabulary import NodeStatus
 from tests.install.mirror import keep_engines_in
 
 PINNED = hashlib.sha256(b"the archive").hexdigest()
@@ -22,7 +21,7 @@ PINNED = hashlib.sha256(b"the archive").hexdigest()
 class Neighbour:
     """Its link and its stream. After its pieces it ends the stream, unless it freezes."""
 
-    state = NodeStatus.ALIVE
+    is_alive = True
 
     def __init__(self, *pieces, freezes=False):
         self.node_id, self.pieces, self.freezes = self, list(pieces), freezes

@@ -26,8 +26,9 @@ from meshd.cli.shared.restart import wait_for
 from meshd.client import Client, RequestFailed
 from meshd.errors import LocalError, MeshdError, PeerError, StateError
 from meshd.inference.llama_engine.kernels.build import BY_FILE, TARGETS, find
-from meshd.install import overlay
+from meshd.install import chosen_llama, overlay
 from meshd.install.bootstrap import PIP_TIMEOUT_S, InstallFailed
+from meshd.install.llama_choice import LlamaChoice
 from meshd.install.upgrade import mailbox
 from meshd.install.upgrade.messages import (
     MAX_TRIAL_S,
@@ -70,7 +71,8 @@ def upgrade(
     """Upgrade this device's node to the newest version that is installed here or runs in the room.
 
     With --room, upgrade every device whose owner allows it to this one's version, one at a time. A new version that does not
-    serve within the timeout is rolled back, and the upgrade stops there."""
+    serve within the timeout is rolled back, and the upgrade stops there. The devices also get the llama.cpp that was
+    chosen here with `meshd install gguf --llama`."""
     folder = state_dir(state)
     if sys.platform != "win32" and folder.exists() and folder.stat().st_uid != os.geteuid():
         raise LocalError(f"{folder} belongs to another user: run `meshd upgrade` as the user of this device's node")
@@ -105,7 +107,7 @@ def _own_build(rollout: Rollout, me: PeerEntry, folder: Path) -> BuildWheel:
     place = overlay.current(folder)
     if place is not None and overlay.has_build(place) and not overlay.is_entered():
         return rollout.fetch(me)
-    return BuildWheel(__version__, own_build(), own_wheel())
+    return BuildWheel(__version__, own_build(), own_wheel(), chosen_llama.current())
 
 
 def _newest(rollout: Rollout, build: BuildWheel, others: list[PeerEntry]) -> BuildWheel:
@@ -116,7 +118,8 @@ def _newest(rollout: Rollout, build: BuildWheel, others: list[PeerEntry]) -> Bui
     if source is None:
         return build
     typer.echo(f"{source.name} runs {version}; fetching it from there", err=True)
-    return rollout.fetch(source)
+    newest = rollout.fetch(source)
+    return structs.replace(newest, llama=build.llama or newest.llama)
 
 
 def _with_kernels_for(name: str, runs: NodeBuild, build: BuildWheel) -> BuildWheel:
@@ -167,23 +170,37 @@ class Rollout:
             raise LocalError("this device's node does not respond to upgrade commands; see `meshd logs`")
         upgraded = left = 0
         for node, runs in found:
-            if runs is not None and runs.build == build.build:
+            llama = self._llama_for(node, runs, build)
+            if runs is not None and runs.build == build.build and llama is None:
                 typer.echo(f"{node.name}: runs {_named(build)} already")
             elif reason := _why_left_alone(node, runs, build, downgrade=downgrade):
                 typer.echo(f"{node.name}: skipped, because {reason}")
-                left += 1
+                left += runs is None or runs.build != build.build
             elif runs is not None:
-                self._upgrade(node, runs, build)
-                typer.echo(f"{node.name}: upgraded from {_named(runs)} to {_named(build)}")
+                after = self._upgrade(node, runs, structs.replace(build, llama=llama))
+                # An older meshd cannot take a llama.cpp, so its successor does in a second step.
+                if runs.llama is None and self._llama_for(node, after, build):
+                    self._upgrade(node, after, build)
                 upgraded += 1
         if len(nodes) > 1:
             typer.echo(f"{len(nodes) - left} of {len(nodes)} devices run {build.version}; {upgraded} upgraded now")
 
     # --- upgrading one node -------------------------------------------------------------------------------------------
 
-    def _upgrade(self, node: PeerEntry, before: NodeBuild, build: BuildWheel) -> None:
+    def _llama_for(self, node: PeerEntry, runs: NodeBuild | None, build: BuildWheel) -> LlamaChoice | None:
+        """Return the build's llama.cpp if the node has another one and can take it."""
+        if build.llama is None or runs is None or runs.llama in (None, build.llama.name):
+            return None
+        if (answer := self.build_of(node, build.llama)) and answer.llama_misfit:
+            typer.echo(f"{node.name}: does not get llama.cpp {build.llama.name}, because {answer.llama_misfit}")
+            return None
+        return build.llama
+
+    def _upgrade(self, node: PeerEntry, before: NodeBuild, build: BuildWheel) -> NodeBuild:
+        """Upgrade a node, and return what it runs afterwards."""
         name, stops = node.name, "the upgrade stops here"
-        _note(f"{name}: installing {build.version} beside {before.version}")
+        library = f" with llama.cpp {build.llama.name}" if build.llama else ""
+        _note(f"{name}: installing {build.version}{library} beside {before.version}")
         if failure := self._install(node, _with_kernels_for(name, before, build)):
             raise LocalError(f"{name} stays at {before.version}, and {stops}: {failure}")
         if alone := self._wait_until_redundant(node):
@@ -207,13 +224,18 @@ class Rollout:
         _note(f"{name}: {build.version} works; making the upgrade permanent")
         self._order(node, BuildVerdict(build.build, keep=True))
         runs = self._until_it_serves(node, lambda runs: runs.phase == "idle")
-        if runs is None or runs.build != build.build:
+        if runs is None or runs.build != build.build or (build.llama and runs.llama != build.llama.name):
             cause = (
                 "has not come back"
                 if runs is None
                 else f"runs {_named(runs)}: {runs.failure or 'meshd was reinstalled'}"
             )
             raise LocalError(f"{name} {cause}; {stops}; run `meshd logs` on that device to see why")
+        if before.build != build.build:
+            typer.echo(f"{name}: upgraded from {_named(before)} to {_named(build)}")
+        if build.llama:
+            typer.echo(f"{name}: switched from llama.cpp {before.llama} to {build.llama.name}")
+        return runs
 
     def _install(self, node: PeerEntry, build: BuildWheel) -> str:
         """Install the build on a node. Return the reason for a failure, or "" on success."""
@@ -311,10 +333,10 @@ class Rollout:
     def _view(self, node: PeerEntry) -> PeerEntry | None:
         return next((each for each in self._nodes() or () if each.node_id == node.node_id), None)
 
-    def build_of(self, node: PeerEntry) -> NodeBuild | None:
+    def build_of(self, node: PeerEntry, llama: LlamaChoice | None = None) -> NodeBuild | None:
         """Ask a node for its version, build hash and upgrade phase; None if it does not answer."""
         with suppress(PeerError, mailbox.MailboxTimeout):
-            return NodeBuild.read_untrusted(mailbox.ask(self._box, node.node_id, AskBuild(), _ASK_S))
+            return NodeBuild.read_untrusted(mailbox.ask(self._box, node.node_id, AskBuild(llama), _ASK_S))
         return None
 
     def fetch(self, node: PeerEntry) -> BuildWheel:

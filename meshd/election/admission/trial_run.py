@@ -18,7 +18,8 @@ import trio
 
 from meshd.background_policy import BackgroundJob, JobPace
 from meshd.errors import LocalError, MeshdError, ModelRefused, StoreFull
-from meshd.inference.engines import engine_of
+from meshd.inference.engines import engine_of, missing_architecture
+from meshd.inference.llama_engine.location import chosen_folder
 from meshd.inference.served import ServedModel
 from meshd.models.formats.qspec import DISK_FULL, REFUSED
 from meshd.models.storage import trial_verdict
@@ -137,7 +138,9 @@ class TrialRun:
         with contextlib.suppress(MeshdError, OSError):  # Corrupt files are repaired and reported elsewhere.
             stored = self._store.by_digest(digest)
             if stored and engine_of(stored.spec.dtype).installed and stored.open().held() == (stored.spec.whole,):
-                stamp = trial_verdict.stamp_of(stored)
+                if missing_architecture(stored.architecture):
+                    return None
+                stamp = trial_verdict.stamp_of(stored, chosen_folder())
                 return _Candidate(stored, stamp, trial_verdict.read(stored.path, stamp))
         return None
 

@@ -18,6 +18,7 @@ from typing import IO, Any
 
 from meshd import system
 from meshd.fleet.device import library, pip, places, service, unpack
+from meshd.inference.llama_engine import location
 from meshd.install import bootstrap
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.shell import must, read, run
@@ -77,6 +78,10 @@ def _changed_file(place: Path) -> str:
 
 def _sizes(place: Path) -> Iterator[tuple[str, int]]:
     for folder, _, names in chain(os.walk(place / "lib"), os.walk(place / "bin")):
+        if (
+            f"/{location.FOLDER}/{location.CHOSEN}/" in f"{folder}/"
+        ):  # `meshd install gguf --llama` changes these files.
+            continue
         for path in (Path(folder, name) for name in names if not folder.endswith("__pycache__")):
             # Skip files that change legitimately: symlinks to the system's Python, and the marker that `meshd install`
             # removes.
@@ -153,6 +158,8 @@ def _with_engine(place: Path, carried: Path, request: dict[str, Any]) -> str:
         _add_packages(place, carried, request, [f"{request['wheel']}[{extra}]", *request.get("beside", ())])
         if request.get("archive"):
             library.copy_into(bootstrap.sites(place)[0], request["archive"])
+        if extra == "gguf":
+            library.install_chosen(place, carried, request.get("llama"))
         must(
             [place / "bin/python", "-P", "-c", _IMPORT_CHECKS[extra]],
             f"{ENGINE_NAMES[extra]} does not run here",

@@ -33,6 +33,7 @@ def facts() -> dict[str, Any]:
     return {
         "arch": architecture(),
         "platform": asdict(archives.this_platform()),
+        "cpu_features": sorted(archives.cpu_features()),
         "lacks_openmp": platform.system() == "Linux" and not prerequisites.loads(archives.OPENMP),
         "libc": "".join(platform.libc_ver()),
         "nvidia": shutil.which("nvidia-smi") is not None,

@@ -10,7 +10,7 @@ from typing import IO, Any
 
 from meshd.fleet.device import places
 from meshd.inference.llama_engine import location
-from meshd.install import archives, prerequisites, shell
+from meshd.install import archives, bootstrap, prerequisites, shell
 
 
 def receive(request: dict[str, Any], files: IO[bytes]) -> dict[str, Any]:
@@ -51,6 +51,22 @@ def copy_into(site: Path, archive: dict[str, Any]) -> None:
     """Copy the unpacked llama.cpp archive into an environment's ``site-packages``."""
     shutil.rmtree(site / location.FOLDER, ignore_errors=True)
     shutil.copytree(_place(archive), site / location.FOLDER, symlinks=True)
+
+
+def install_chosen(place: Path, carried: Path, name: str | None) -> None:
+    """Install the administrator's llama.cpp ``name`` from the folder ``carried`` into the new environment ``place``.
+
+    Without a name, the device's own choice is kept and checked again. Raises InstallFailed.
+    """
+    keeps_own = name is None and bootstrap.share_chosen_llama(bootstrap.environment(), place)
+    switch = [] if name in (None, "pinned") else ["--llama", str(carried)]
+    if keeps_own or switch:
+        words = ["install", "gguf", *switch, "--no-restart", "--state-dir", str(carried / "state")]
+        shell.must(
+            [place / "bin/python", "-P", "-m", "meshd", *words],
+            "its chosen llama.cpp",
+            timeout_s=bootstrap.PIP_TIMEOUT_S,
+        )
 
 
 def _place(archive: dict[str, Any]) -> Path:

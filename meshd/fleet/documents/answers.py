@@ -59,6 +59,7 @@ class DeviceFacts:
     config: str  # This is the text of meshd.toml.
     blocked: str  # This is the text of the file that lists blocked nodes.
     range: str  # This is the text of range.json, which records the layers that the node last held.
+    cpu_features: tuple[str, ...] = ()
 
     @property
     def software(self) -> BuiltEnvironment:

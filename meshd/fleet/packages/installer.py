@@ -39,6 +39,7 @@ from meshd.fleet.work import Worker
 from meshd.inference.llama_engine.kernels.build import targets_of
 from meshd.install import kernels
 from meshd.install.bootstrap import PIP_TIMEOUT_S, TORCH_INDEX, InstallFailed
+from meshd.install.llama_choice import LlamaChoice
 
 RETRY_HINT: Final = "run this again to retry, or accept it with --no-engine (the device then only forwards requests)"
 
@@ -48,7 +49,8 @@ class Installation:
     """The software environment that is planned for a device.
 
     ``missing`` names the software still to install, or is "". ``damage`` describes a fault in the current environment.
-    ``or_torch`` allows falling back to torch if llama.cpp is unavailable.
+    ``or_torch`` allows falling back to torch if llama.cpp is unavailable. ``llama`` is the llama.cpp that the
+    administrator chose. If it is None, the device keeps its own choice.
     """
 
     stamp: str
@@ -56,6 +58,7 @@ class Installation:
     missing: str
     damage: str
     or_torch: bool = False
+    llama: LlamaChoice | None = None
 
 
 class Installer:
@@ -108,7 +111,10 @@ class Installer:
                 f"this device will only forward requests, and run no part of the model: {reason}"
             )
             extra = ""
-        stamp = self._wheel_set.stamp(extra=extra, system_site_packages=self._shares_system(worker))
+        chosen = self._llama.choice(worker) if extra == "gguf" else None
+        stamp = self._wheel_set.stamp(
+            extra=extra, system_site_packages=self._shares_system(worker), llama=chosen.name if chosen else ""
+        )
         version = self._wheel_set.version
         if (
             stamp != facts.stamp
@@ -124,7 +130,9 @@ class Installer:
         missing = ENGINE_NAMES[extra] if extra and not has.engine else ""
         if stamp != facts.stamp or damage:
             missing = f"meshd {stamp}{ENGINE_SUFFIXES[extra]}"
-        return Installation(stamp, extra, missing, damage, or_torch=(extra, otherwise) == ("gguf", "engine"))
+        return Installation(
+            stamp, extra, missing, damage, or_torch=(extra, otherwise) == ("gguf", "engine"), llama=chosen
+        )
 
     def _shares_system(self, worker: Worker) -> bool:
         """Return whether to use system site-packages. Termux always does, because PyPI has few Android wheels."""
@@ -191,12 +199,14 @@ class Installer:
         _keep_engine(facts, wanted, lacking)
         contents = [(wheel.name, wheel.stat().st_size) for wheel in (*others, *beside)]
         contents += [(file["sha256"], 0) for file in archive["files"]] if archive else []
+        contents += [(wanted.llama.name, 0)] if wanted.llama else []
         packages = wheels.short_hash(kind_of(facts), extra, sorted(needs), contents, shared)
         reuse = has.packages == packages and not has.warning and not wanted.damage
         if not reuse:
             self._free_space(worker, DISK_MB[extra])
+        files = [] if reuse else [*others, *beside, *self._llama.carried(worker, wanted.llama)]
         with self._lock:
-            payload = self._wheel_set.pack(self._place, [] if reuse else [*others, *beside])
+            payload = self._wheel_set.pack(self._place, files)
         index = ["--no-index"]
         if shared and not self._software_options.offline:
             index = ["--extra-index-url", TORCH_INDEX] if extra == "engine" and not facts.nvidia else []
@@ -213,6 +223,7 @@ class Installer:
             extra=extra,
             beside=[wheel.name for wheel in beside],
             archive=archive,
+            llama=wanted.llama.name if wanted.llama else None,
             bundled=not (shared or self._software_options.offline),
             index=index,
             system_site_packages=shared,

@@ -21,10 +21,11 @@ from meshd.fleet.packages.bundles import collect, platform_flags
 from meshd.fleet.packages.wheels import WheelSet, package_of, requirements
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Worker
-from meshd.install import archives, llama, source_build
+from meshd.install import archives, chosen_llama, llama, source_build
 from meshd.install.archives import Archive
 from meshd.install.bootstrap import PIP_TIMEOUT_S, InstallFailed
 from meshd.install.downloads import Downloads
+from meshd.install.llama_choice import PINNED, LlamaChoice
 from meshd.install.release_hashes import with_hashes
 from meshd.install.wheel import file_name
 from meshd.system.state_folder import write_whole
@@ -70,6 +71,33 @@ class LlamaBuilds:
         if reasons:
             worker.outcome.warnings.append(f"no prebuilt llama.cpp, so it gets a compiled one ({'; '.join(reasons)})")
         self._compile(worker)
+
+    def choice(self, worker: Worker) -> LlamaChoice | None:
+        """Return the llama.cpp that was chosen on this machine with ``--llama``, if there is one and it suits a device."""
+        chosen = chosen_llama.current()
+        if chosen and (misfit := chosen.misfit(worker.facts.platform, set(worker.facts.cpu_features))):
+            worker.outcome.warnings.append(f"it does not get llama.cpp {chosen.name}, because {misfit}")
+            return None
+        return chosen
+
+    def carried(self, worker: Worker, chosen: LlamaChoice | None) -> list[Path]:
+        """Return the files from which a device installs a chosen llama.cpp. Raises DeviceFailed."""
+        if chosen is None or chosen == PINNED:
+            return []
+        machine = worker.facts.platform
+        usable = [each for each in chosen.suitable(machine) if each.is_pinned and not each.obstacle(machine)]
+        own = chosen_llama.shared_files()
+        mirror = os.environ.get("MESHD_LLAMA_MIRROR")
+        try:
+            with self._fetching:
+                files = [
+                    own.get(file.sha256) or self._downloads.fetch(file.place(mirror), file.sha256)
+                    for archive in usable
+                    for file in archive.files
+                ]
+                return [*files, chosen_llama.carry(chosen, self._scratch)]
+        except InstallFailed as failed:
+            raise DeviceFailed(f"llama.cpp {chosen.name} cannot be downloaded for it: {failed}") from None
 
     def archive(self, worker: Worker) -> dict[str, Any] | None:
         """Describe the llama.cpp archive that a device has accepted, as plain data for its agent; None if it has none."""

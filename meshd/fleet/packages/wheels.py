@@ -78,14 +78,17 @@ class WheelSet:
             part.write_bytes(after)
             part.replace(self.own)
 
-    def stamp(self, *, extra: str, system_site_packages: bool) -> str:
-        """Return the name of an environment built from these wheels, or a placeholder if meshd's is not built yet."""
+    def stamp(self, *, extra: str, system_site_packages: bool, llama: str = "") -> str:
+        """Return the name of an environment built from these wheels, or a placeholder if meshd's is not built yet.
+
+        ``llama`` names the llama.cpp that the administrator chose, if any.
+        """
         if not self.is_built:
             return f"{self.version} (this checkout, not built yet)"
         rows = _about(self.own, "RECORD").decode().splitlines()
         sources = [row for row in rows if row.partition(",")[0].rpartition("/")[2] not in (*BY_FILE, "WHEEL", "RECORD")]
         record = short_hash(sorted(sources))
-        text = f"{record} {extra} {system_site_packages} {sorted(wheel.name for wheel in self.others)}"
+        text = f"{record} {extra} {system_site_packages} {sorted(wheel.name for wheel in self.others)}{llama}"
         return f"{self.version}-{hashlib.sha256(text.encode()).hexdigest()[:12]}"
 
     def pack(self, place: Path, more: Sequence[Path]) -> Path:

@@ -49,11 +49,14 @@ def files_untrusted(sent: BuildWheel) -> dict[str, bytes]:
     return files
 
 
-def prepare(sent: BuildWheel, config: Config, argv: Sequence[str], refusal: Callable[[], str]) -> Path:
+def prepare(
+    sent: BuildWheel, config: Config, argv: Sequence[str], refusal: Callable[[], str], llama: Path | None
+) -> Path:
     """Install a build into a new overlay and return the overlay's folder.
 
     The build must import and accept the settings in ``argv``. ``refusal`` returns why the owner no longer allows the
-    build, or "". It is checked before, during and after each step that runs received code.
+    build, or "". It is checked before, during and after each step that runs received code. ``llama`` is a folder
+    with the llama.cpp to install (`chosen_llama.carry`).
     """
     files, place = files_untrusted(sent), None
     try:
@@ -67,7 +70,7 @@ def prepare(sent: BuildWheel, config: Config, argv: Sequence[str], refusal: Call
             line for found in metadata.distributions(name="meshd", path=[str(site)]) for line in found.requires or ()
         ]
         _require_consent(refusal)
-        _add_packages(python, set(needs) - set(metadata.requires("meshd") or ()), config, refusal)
+        _add_packages(python, set(needs) - set(metadata.requires("meshd") or ()), config, refusal, llama)
         _run_step([python, "-P", "-c", _CHECK, *argv], "it does not run here", refusal, timeout_s=600)
         _require_consent(refusal)
     except (InstallFailed, OSError, metadata.PackageNotFoundError) as error:
@@ -90,14 +93,18 @@ def _run_step(command: Sequence[str | Path], what: str, refusal: Callable[[], st
     shell.must_watched(command, what, partial(_require_consent, refusal), timeout_s=timeout_s)
 
 
-def _add_packages(python: Path, changed: Iterable[str], config: Config, refusal: Callable[[], str]) -> None:
+def _add_packages(
+    python: Path, changed: Iterable[str], config: Config, refusal: Callable[[], str], llama: Path | None
+) -> None:
     """Install a build's changed requirements, both for meshd itself and for the installed engines."""
     if own := sorted(line for line in changed if "extra ==" not in line):
         bootstrap.ensure_pip(python)
         words = [*bootstrap.PIP_INSTALL, *(["--no-index"] if config.offline else []), *own]
         bootstrap.pip(python, "its dependencies cannot be installed", words, watch=partial(_require_consent, refusal))
     for kind in ENGINES.values():
-        if kind.installed and any(f'extra == "{kind.extra}"' in line for line in changed):
-            words = ["install", kind.choice, "--no-restart", "--state-dir", str(config.state)]
+        is_outdated = kind.installed and any(f'extra == "{kind.extra}"' in line for line in changed)
+        switch = ["--llama", str(llama)] if llama and kind is ENGINES["llama"] else []
+        if is_outdated or switch:
+            words = ["install", kind.choice, *switch, "--no-restart", "--state-dir", str(config.state)]
             command = module_command("meshd", *words, python=python)
             _run_step(command, f"its engine {kind.choice}", refusal, timeout_s=PIP_TIMEOUT_S)

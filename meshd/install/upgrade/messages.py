@@ -6,6 +6,7 @@ from typing import Annotated, ClassVar, Final, Literal
 
 from msgspec import Meta
 
+from meshd.install.llama_choice import LlamaChoice, Name
 from meshd.links.codec import Packed
 
 # A new build is rolled back unless it is confirmed within a time limit. A request may set that limit to at most this
@@ -21,18 +22,22 @@ Phase = Literal["idle", "preparing", "prepared", "leaving", "trial"]
 class AskBuild(Packed, frozen=True):
     """A request for a node's version and upgrade phase.
 
-    The response is a `NodeBuild`, as it is for the requests that change the node's state.
+    The response is a `NodeBuild`, as it is for the requests that change the node's state. It also says whether the
+    node could take the llama.cpp ``llama``.
     """
 
     KIND: ClassVar[str] = "upgrade.look"
+
+    llama: LlamaChoice | None = None
 
 
 class NodeBuild(Packed, frozen=True):
     """A node's meshd version, build hash and upgrade phase.
 
     ``refusal`` explains why the node rejects builds from the requester, ``failure`` why its last upgrade failed, and
-    ``trouble`` why one of its models failed. ``kernels`` lists the kernel libraries that it can run, best first. Older
-    nodes omit that field.
+    ``trouble`` why one of its models failed. ``kernels`` lists the kernel libraries that it can run, best first.
+    ``llama`` names its llama.cpp, and ``llama_misfit`` says why it cannot take the one in `AskBuild`. Older nodes omit
+    these three fields.
     """
 
     KIND: ClassVar[str] = "upgrade.build"
@@ -44,6 +49,8 @@ class NodeBuild(Packed, frozen=True):
     failure: Reason = ""
     trouble: Reason = ""
     kernels: Annotated[tuple[Annotated[str, Meta(max_length=64)], ...], Meta(max_length=32)] | None = None
+    llama: Name | None = None
+    llama_misfit: Reason = ""
 
 
 class AskWheel(Packed, frozen=True):
@@ -53,13 +60,17 @@ class AskWheel(Packed, frozen=True):
 
 
 class BuildWheel(Packed, frozen=True):
-    """A meshd build and its wheel. Sent as a request, it asks the node to install the build without running it."""
+    """A meshd build and its wheel. Sent as a request, it asks the node to install the build without running it.
+
+    ``llama`` is the llama.cpp to install with it. If that is None, the node keeps its own.
+    """
 
     KIND: ClassVar[str] = "upgrade.wheel"
 
     version: Version
     build: BuildHash
     wheel: Annotated[bytes, Meta(max_length=32 << 20)]
+    llama: LlamaChoice | None = None
 
 
 class TryBuild(Packed, frozen=True):

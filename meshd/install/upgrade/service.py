@@ -6,7 +6,7 @@ import contextlib
 import functools
 import os
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -18,7 +18,10 @@ from meshd.directory import Roster
 from meshd.errors import BadFrame, Conflict, Forbidden, LinkLost, MeshdError, StateError
 from meshd.eventlog import EventLog
 from meshd.inference.llama_engine.kernels import build
-from meshd.install.bootstrap import InstallFailed
+from meshd.install import chosen_llama, engines, overlay
+from meshd.install.bootstrap import InstallFailed, environments
+from meshd.install.downloads import Downloads
+from meshd.install.llama_choice import PINNED, LlamaChoice
 from meshd.install.upgrade import builds, consent, mailbox, trial
 from meshd.install.upgrade.messages import AskBuild, AskWheel, BuildVerdict, BuildWheel, NodeBuild, Phase, TryBuild
 from meshd.install.wheel import own_build, own_wheel, with_kernels
@@ -48,7 +51,8 @@ class UpgradeService:
 
     The event ``leave`` tells the daemon to shut down, either to try out the new build in ``trial``, or because this
     process is a new build that has just been confirmed or rejected. ``failure`` explains why the last new build was
-    rolled back. ``trouble`` returns why one of the node's models has failed.
+    rolled back. ``trouble`` returns why one of the node's models has failed. ``fetch_llama`` downloads the archive
+    of a llama.cpp from peers, if they have it.
     """
 
     def __init__(
@@ -63,10 +67,12 @@ class UpgradeService:
         keyed: bool,
         failure: str,
         trouble: Callable[[], str],
+        fetch_llama: Callable[[LlamaChoice, Downloads], Awaitable[None]],
     ) -> None:
         self._roster, self._log, self._links, self._nursery = roster, log, links, nursery
         self._config, self._argv, self._keyed = config, argv, keyed
         self._failure, self._problem = failure, trouble
+        self._fetch_llama = fetch_llama
         self._verdict_file = os.environ.get(trial.VARIABLE)
         self._phase: Phase = "trial" if self._verdict_file else "idle"
         # Once a new build is installed but not yet started, this holds its hash and the folder of its virtual
@@ -156,8 +162,12 @@ class UpgradeService:
     async def _handle_request_untrusted(self, sender: NodeId, order: Message, *, refusal: str) -> Message:
         if order.kind == AskWheel.KIND:
             wheel = await trio.to_thread.run_sync(lambda: with_kernels(own_wheel(), build.TARGETS))
-            return BuildWheel(__version__, own_build(), wheel).message()
-        if order.kind != AskBuild.KIND:
+            return BuildWheel(__version__, own_build(), wheel, chosen_llama.current()).message()
+        misfit = ""
+        if order.kind == AskBuild.KIND:
+            if offered := AskBuild.read_untrusted(order).llama:
+                misfit = await trio.to_thread.run_sync(engines.why_not_carried, offered)
+        else:
             by = self._roster.directory.label(sender)
             if refusal:
                 self._log_line(f"refused an upgrade request from {by}: {refusal}", "warning")
@@ -169,7 +179,10 @@ class UpgradeService:
             else:
                 self._judge(BuildVerdict.read_untrusted(order), by)
         refusal, failure, problem = (text[:1000] for text in (refusal, self._failure, self._problem()))
-        return NodeBuild(__version__, own_build(), self._phase, refusal, failure, problem, _own_kernels()).message()
+        llama = (chosen_llama.current() or PINNED).name
+        return NodeBuild(
+            __version__, own_build(), self._phase, refusal, failure, problem, _own_kernels(), llama, misfit
+        ).message()
 
     def _begin(self, sent: BuildWheel, sender: NodeId, by: str) -> None:
         if self._phase not in ("idle", "prepared"):
@@ -182,15 +195,28 @@ class UpgradeService:
         if self._prepared is not None:  # Delete the build that an interrupted upgrade left behind.
             await trio.to_thread.run_sync(shutil.rmtree, self._prepared[1], True)
         try:
-            place = await trio.to_thread.run_sync(
-                builds.prepare, sent, self._config, self._argv, refusal, abandon_on_cancel=True
-            )
+            place = await self._install(sent, refusal)
         except Exception as error:  # noqa: BLE001 - A faulty new build must not crash the running node.
             self._phase, self._prepared = "idle", None
             self._failure = str(error) if isinstance(error, InstallFailed) else repr(error)
             self._log_line(f"{sent.version} is not installed: {self._failure}", "warning")
         else:
             self._phase, self._prepared = "prepared", (sent.build, place)
+
+    async def _install(self, sent: BuildWheel, refusal: Callable[[], str]) -> Path:
+        """Install a build, and the llama.cpp that comes with it, into a new overlay. Return the overlay's folder."""
+        prepare = functools.partial(builds.prepare, sent, self._config, self._argv, refusal)
+        if sent.llama is None:
+            return await trio.to_thread.run_sync(prepare, None, abandon_on_cancel=True)
+        # The name is fixed, so that the next upgrade reuses and deletes what a power cut leaves.
+        carried = environments(overlay.link_of(self._config.state)) / ".incoming-llama"
+        try:
+            if sent.llama != PINNED:
+                await self._fetch_llama(sent.llama, Downloads(carried))
+            await trio.to_thread.run_sync(chosen_llama.carry, sent.llama, carried)
+            return await trio.to_thread.run_sync(prepare, carried, abandon_on_cancel=True)
+        finally:
+            shutil.rmtree(carried, ignore_errors=True)
 
     def _try(self, order: TryBuild, sender: NodeId, by: str) -> None:
         if self._phase != "prepared" or self._prepared is None or self._prepared[0] != order.build:

@@ -22,11 +22,15 @@ class _Verdict(msgspec.Struct):
     reason: str
 
 
-def stamp_of(model: StoredModel) -> str:
-    """Return a fingerprint that changes when meshd's version changes or the model's config or weights are rewritten."""
+def stamp_of(model: StoredModel, library: Path | None) -> str:
+    """Return a fingerprint that changes when meshd's version changes or the model's config or weights are rewritten.
+
+    It also changes with ``library``, the folder of a llama.cpp that was chosen instead of the pinned one.
+    """
     names = sorted({"config.json", *(tensor.file for tensor in model.open().checkpoint.tensors.values())})
     times = [(model.path / name).stat().st_mtime_ns for name in names]
-    return hashlib.sha256(ascii([__version__, names, times]).encode()).hexdigest()
+    software = f"{__version__} {library.name}" if library else __version__
+    return hashlib.sha256(ascii([software, names, times]).encode()).hexdigest()
 
 
 def exists(folder: Path) -> bool:

@@ -76,6 +76,22 @@ def test_a_tokenizer_that_did_not_start_is_started_later(
     assert (serving.served.text, serving.reason.text) == (("text", "") if starts > 1 else (None, str(error)))
 
 
+def test_a_node_that_lacks_the_architecture_offers_nothing_and_names_the_command(tmp_path, monkeypatch):
+    async def main():
+        serving = a_serving(Config(state_dir=tmp_path, capacity_mb=1000, device="cpu"))
+        serving._local = replace(serving._local, architecture="novel", needs_llama="b99000")
+        serving.integrity = AsyncMock(polled=Wakeup())
+        serving._start_text = AsyncMock(return_value=True)
+        with trio.move_on_after(60):
+            await serving.run()
+        return serving
+
+    monkeypatch.setattr("meshd.inference.llama_engine.architecture_probe.is_unknown", lambda name: name == "novel")
+    serving = trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert (serving.capability.capacity_mb, serving.replica.election, serving._spares) == (0, None, None)
+    assert "'novel': run `meshd install gguf --llama b99000` there" in serving.reason.text
+
+
 @pytest.mark.parametrize("allowed", [True, False])
 @pytest.mark.usefixtures("inline_threads")
 def test_a_load_for_a_request_never_pulls_from_the_source(tmp_path, monkeypatch, allowed):

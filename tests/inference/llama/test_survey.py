@@ -11,6 +11,7 @@ import pytest
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.errors import BadTensor, ModelRefused  # after the check for the extra
+from meshd.inference.llama_engine import architecture_probe
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.worker.record_qspec import record
 from meshd.inference.worker.state import most_tokens
@@ -108,11 +109,28 @@ def test_a_survey_has_a_format_that_earlier_versions_refuse_and_is_checked(uncut
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("architecture", "why"), [("dream", "diffusion"), ("unheard-of", "newer. Run `meshd install gguf --llama RELEASE`")])
+@pytest.mark.parametrize(
+    ("architecture", "why"), [("dream", "diffusion"), ("unheard-of", "newer. Run `meshd install gguf --llama RELEASE`")]
+)
 def test_what_writes_no_text_token_by_token_is_refused_by_name(tmp_path, architecture, why):
     with pytest.raises(ModelRefused, match=f"'{architecture}' cannot be run: .*{why}"):
         pulled(tmp_path, architecture, layers=1)
     assert not ModelStore.under(tmp_path).names()
+
+
+@pytest.mark.parametrize(("name", "is_unknown"), [("mamba", False), ("unheard-of", True), ("llama3", True)])
+def test_the_library_says_which_architectures_it_lacks(name, is_unknown):
+    assert architecture_probe.is_unknown(name) == is_unknown
+
+
+@pytest.mark.slow
+def test_a_model_that_the_pin_lacks_has_a_format_that_released_nodes_refuse(uncut):
+    _, model = uncut
+    document = json.loads((model.path / MANIFEST_FILE).read_bytes())
+    assert not model.manifest.survey.needs_llama
+    document["survey"]["needs_llama"] = "b99000"
+    manifest = parse_manifest_untrusted(json.dumps(document | {"format": 7}).encode())
+    assert (format_of(manifest), manifest.spec, manifest.divided) == (7, model.manifest.spec, model.manifest.divided)
 
 
 def test_a_listed_hybrid_weighs_what_it_did_and_its_planned_context_counts_its_states(tmp_path):

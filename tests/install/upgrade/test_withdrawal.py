@@ -27,7 +27,16 @@ def follow(state, *orders):
     async def play():
         async with trio.open_nursery() as nursery:
             service = UpgradeService(
-                Mock(), Mock(), Mock(), nursery, config=load(argv), argv=argv, keyed=True, failure="", trouble=str
+                Mock(),
+                Mock(),
+                Mock(),
+                nursery,
+                config=load(argv),
+                argv=argv,
+                keyed=True,
+                failure="",
+                trouble=str,
+                fetch_llama=AsyncMock(),
             )
             for order in orders:
                 await service.serve(ADA, order.message(), AsyncMock())
