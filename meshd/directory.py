@@ -266,6 +266,11 @@ class Directory:
         """All other members, in a stable order."""
         return [m for key, m in sorted(self.members.items()) if key != self.self_id]
 
+    @property
+    def announced(self) -> tuple[int, list[Advert]]:
+        """The version and all advertisements. Unlike the directory itself, they stay equal across health updates."""
+        return self.version, [member.advert for member in self.members.values()]
+
     def replicas(self, layers: LayerRange, digest: str) -> list[Member]:
         """Return the routable members that hold all of ``layers`` of the model ``digest``, in a stable order."""
         return [

@@ -60,9 +60,12 @@ class Rounds:
                 await self._woken.wait()
             now = trio.current_time()
             inputs = self._inputs()
-            if self._woken.is_set() or inputs != self._seen or self._is_busy():
+            if self._woken.is_set() or inputs != self._seen:
                 self._woken = trio.Event()
                 self._seen = inputs
                 self._active_until = now + ACTIVE_S
+            elif self._is_busy():
+                # One more round follows the last busy one, and sees the result of the work.
+                self._active_until = max(self._active_until, now + 1.5 * period_s)
             if now < self._active_until or now >= resync_at:
                 return

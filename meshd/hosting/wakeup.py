@@ -10,6 +10,19 @@ import trio
 from meshd.directory import Directory, Roster
 
 
+def on_route_change(roster: Roster, notify: Callable[[], None]) -> None:
+    """Call ``notify`` whenever a route could change: a node joins or leaves, or its layers or admission change."""
+    version = -1
+
+    def on_directory(directory: Directory) -> None:
+        nonlocal version
+        if directory.version != version:
+            version = directory.version
+            notify()
+
+    roster.changed.subscribe(on_directory)
+
+
 class Wakeup:
     """An event that can be set repeatedly. Subscribe `set` to the relevant signals.
 
@@ -25,16 +38,11 @@ class Wakeup:
         self.upcoming = trio.Event()
 
     def follow_routes(self, roster: Roster) -> None:
-        """Set this event whenever a route could change: a node joins or leaves, or its layers or admission change."""
-        version = -1
+        on_route_change(roster, self.set)
 
-        def on_directory(directory: Directory) -> None:
-            nonlocal version
-            if directory.version != version:
-                version = directory.version
-                self.set()
-
-        roster.changed.subscribe(on_directory)
+    @property
+    def is_awaited(self) -> bool:
+        return self.upcoming.statistics().tasks_waiting > 0
 
     async def wait(self, at_most_s: float = math.inf) -> None:
         with trio.move_on_after(at_most_s):

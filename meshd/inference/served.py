@@ -41,6 +41,7 @@ class ServedModel:
     changed: Signal[[]] = field(default_factory=Signal)
     # All models of a node share this scheduler.
     background: BackgroundScheduler = field(default_factory=BackgroundScheduler)
+    store_changed: Signal[[]] = field(default_factory=Signal)  # Files or free space on the disk may have changed.
     copies: bool = False  # This enables KV replication (``--copies``).
     splits: bool = False  # If set, the node may run just some of a request's layers although it holds all of them.
     projector: str = ""  # This holds the SHA-256 of the model's vision projector, once the file has been verified.

@@ -28,7 +28,7 @@ MAX_BACKOFF_S: Final = 30.0
 # The reload backoff resets once an engine has run for this long.
 BACKOFF_RESET_S: Final = 60.0
 # The supervisor checks for a hang at this interval. It learns of a crash at once.
-WATCHDOG_INTERVAL_S: Final = 1.0
+WATCHDOG_INTERVAL_S: Final = 0.5
 # An engine counts as crashed once a computation has made no progress for this long.
 HANG_TIMEOUT_S: Final = 120.0
 

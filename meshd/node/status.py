@@ -146,7 +146,8 @@ class ThisNode:
         self._kv_types = kv_types
         self.savers: Sequence[Saver] = ()
         self._clones = CloneWatch(log)
-        self._disk_watch = DiskWatch(ModelStore(config.store, config.state), config.state)
+        self._disk_watch = DiskWatch(ModelStore(config.store, config.state), config.state, hosts.folders)
+        self._disk_watch.changed.subscribe(hosts.note_store_change)
         self._unadvertised: list[str] = []
         self.https: HttpsService | None = None
         self._announcer = Announcer(log, self._shown_addresses, https=network.first_advert.https)

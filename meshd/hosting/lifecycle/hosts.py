@@ -38,6 +38,7 @@ class HostTable:
         self.slots: list[Slot] = []  # Slots are in creation order.
         self.unloaded = ""  # While the node has no model, this names the last one that it unloaded.
         self.changed: Signal[[]] = Signal()
+        self.store_changed: Signal[[]] = Signal()
         # This wakes waiting requests after a reconciliation, or when a route or the advertisement may have changed.
         self.news = Wakeup()
         self.news.follow_routes(roster)
@@ -89,6 +90,10 @@ class HostTable:
         hosts = (host for host in self if host.served.local and host.served.local.folder == folder)
         return [layers for host in hosts for layers in host.serving.layers_in_use]
 
+    def folders(self) -> list[Path]:
+        """Return the folders of the running models."""
+        return [local.folder for host in self._hosts() if (local := host.served.local) and local.folder]
+
     def synthetic_models(self) -> list[HashModel]:
         """Return this node's synthetic test models, which have no files."""
         return [slot.local.rehearsal for slot in self.slots if slot.local and slot.local.rehearsal]
@@ -130,6 +135,11 @@ class HostTable:
             self._room_is_empty = is_empty
             if self.unloaded:
                 self.changed.emit()
+
+    def note_store_change(self) -> None:
+        self.store_changed.emit()
+        for host in self._hosts():
+            host.served.store_changed.emit()
 
     def recheck_engines(self) -> None:
         for host in self._hosts():

@@ -51,6 +51,10 @@ class KvTypeSwitcher:
         """Return whether ``--kv-type`` applies to this slot. It applies to the ``--model`` models, or to all if none is set."""
         return not self._config.models or slot.config.model in self._config.models
 
+    @property
+    def has_changes(self) -> bool:
+        return bool(self._changes)
+
     def follow(self, now: float) -> None:
         """Advance every KV type change that is in progress."""
         if not self._table.settings:

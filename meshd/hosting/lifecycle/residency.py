@@ -33,11 +33,13 @@ from meshd.planning.room import Room
 from meshd.planning.verdict import Shortage, TooLarge, judge
 from meshd.status.coverage import absent, missing
 from meshd.status.model import NO_REASON, Reason, ReasonCode
+from meshd.ticks import Rounds
 from meshd.vocabulary import Demand, LayerRange, Residence
 
 # The service replans at this interval while no request is waiting.
 POLL_S: Final = 0.25
 FAST_POLL_S: Final = 0.1  # This shorter replanning interval applies while a request is waiting.
+RESYNC_S: Final = 5.0  # This longer one applies while nothing changes.
 # The service waits this long for peers' advertisements before it may report a model as unavailable.
 SETTLE_S: Final = 2.0
 
@@ -72,7 +74,7 @@ class ResidencyService:
         self._outlook = Outlook(roster.self_id, memory.settings)
         self._residents: dict[ModelHost, _Resident] = {}
         self._needed = trio.Event()
-        self._asked_for = trio.Event()  # This is set when a request starts waiting.
+        self._rounds = Rounds(RESYNC_S, inputs=self._inputs, is_busy=self._is_busy)
         self._views: dict[str, Directory] = {}
         self._layout = EMPTY  # The layout is built from the advertisements in `_views`.
         self._shown: object = None
@@ -87,9 +89,18 @@ class ResidencyService:
         while True:
             await self._needed.wait()
             self._tick(trio.current_time())
-            with trio.move_on_after(FAST_POLL_S if self._waiting() else POLL_S):
-                self._asked_for = trio.Event()
-                await self._asked_for.wait()
+            await self._rounds.wait(FAST_POLL_S if self._waiting() else POLL_S)
+
+    def _inputs(self) -> object:
+        usages = [
+            (host, host.roster.directory.version, host.usage.running, host.usage.ended_at) for host in self._hosts
+        ]
+        return self._roster.directory.announced, self.shares, usages
+
+    def _is_busy(self) -> bool:
+        is_wanted = any(host.usage.asked or host.usage.waiting for host in self._residents)
+        expires_soon = any(0 < self.left_s(host) <= RESYNC_S for host in self._residents if not host.usage.running)
+        return is_wanted or expires_soon or bool(self._waiting())
 
     @property
     def shares(self) -> bool:
@@ -152,7 +163,7 @@ class ResidencyService:
         """Advertise that a request is waiting for the model, for the duration of the block."""
         began = trio.current_time()
         host.usage.begin_wait(began)
-        self._asked_for.set()
+        self._rounds.wake()
         try:
             yield
         finally:

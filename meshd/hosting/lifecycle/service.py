@@ -1,8 +1,8 @@
 """The hosting service runs the loop that reconciles this node's models with the desired state.
 
 Each round (`turn`) builds a `Situation`, calls `wanted` and `reconcile`, and applies the resulting effects. A round
-follows every change to the model list, to the peers' offers or to this node's own models. The store is polled, because
-other processes change it without notification.
+follows every change to the model list, to the peers' offers or to this node's own models, and every change that
+`DiskWatch` finds in the store.
 """
 
 from __future__ import annotations
@@ -44,8 +44,10 @@ from meshd.models.sharing.fetch import Fetcher
 from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.signals import Signal
 from meshd.status.model import Reason, ReasonCode
+from meshd.ticks import Rounds
 
-POLL_S: Final = 0.5  # The store is polled at this interval.
+POLL_S: Final = 0.5  # While anything changes, the store is read and the models are reconciled at this interval.
+RESYNC_S: Final = 15.0  # This interval applies otherwise.
 # A failed fetch of a model's metadata files is retried after this delay.
 FETCH_RETRY_S: Final = 3.0
 # A failed switch to the room's version of a model is retried after this delay.
@@ -102,14 +104,16 @@ class HostingService:
         self._busy: dict[str, Effect] = {}  # This maps a model name to the action that is in progress for it.
         self._retry_at: dict[str, float] = {}
         self._offers: set[object] = set()  # This holds the fields of the members' offers that affect reconciliation.
+        self._in_use: list[Slot] = []  # These slots had requests in the last round.
         self._running = trio.Event()
-        self._due = Wakeup()  # Setting this triggers a reconciliation round.
+        self._rounds = Rounds(RESYNC_S, inputs=self._inputs, is_busy=self._is_busy)
         self._job_ended = Wakeup()
         self.turn()
         roster.changed.subscribe(self._on_directory)
         # Reconcile as soon as a peer changes the model list. Otherwise this node would report missing layers for a
         # model that its peers are unloading on purpose.
-        model_list.heard.subscribe(self._due.set)
+        model_list.heard.subscribe(self._rounds.wake)
+        hosts.store_changed.subscribe(self._rounds.wake)
         model_list.deleted.subscribe(self._on_deleted)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -119,14 +123,25 @@ class HostingService:
         """
         self._running.set()
         self._nursery.start_soon(self.own_models.run)
-        due = self._due.upcoming
         await self.poll_store()
         task_status.started()
         while True:
-            with trio.move_on_after(POLL_S):
-                await due.wait()
-            due = self._due.upcoming
+            await self._rounds.wait(POLL_S)
             await self.poll_store()
+
+    def _inputs(self) -> object:
+        slots = [(slot, slot.phase, slot.is_retired, slot.usage.asked) for slot in self.hosts.slots]
+        return self._roster.directory.announced, self._list.version(), self.reader.snapshot, slots
+
+    def _is_busy(self) -> bool:
+        has_actions = bool(
+            self._busy or self._retry_at or self.participation.pending_deletes or self.kv_types.has_changes
+        )
+        is_awaited = self.turned.is_awaited or self.hosts.news.is_awaited
+        # The last round may have kept a model only because a request was using it.
+        is_released = any(not slot.state().in_use for slot in self._in_use)
+        lacks_engine = self._config.capacity_mb != 0 and any(host.serving.lacking for host in self.hosts)
+        return has_actions or is_awaited or is_released or lacks_engine or self.reader.is_failing
 
     async def poll_store(self) -> None:
         """Read the store, then run one round of reconciliation."""
@@ -160,7 +175,7 @@ class HostingService:
         self.own_models.forget(slot.name)
         # Publish why the model is stopping before its layers disappear from the node's advertisement.
         self.decided.emit()
-        self._due.set()
+        self._rounds.wake()
         with trio.CancelScope(shield=True):  # A client disconnect must not leave the slot half closed.
             await self._stop(slot, why)
 
@@ -271,6 +286,7 @@ class HostingService:
         for record in situation.table.listed():
             if situation.is_stored(record):
                 self.participation.note_fetched(record.model.name)
+        self._in_use = [slot for slot in self.hosts.slots if slot.state().in_use]
         origins = [slot.origin for slot in self.hosts.slots]
         for slot, state in zip(self.hosts.slots, situation.slots, strict=True):
             if slot.name in models and not state.is_adopting:
@@ -307,7 +323,7 @@ class HostingService:
         self._job_ended.set()
         # If the store is unchanged, the next round could plan the same actions again, so leave it to the poll timer.
         if self.reader.snapshot is not store_before:
-            self._due.set()
+            self._rounds.wake()
 
     async def _apply(self, effect: Effect) -> bool:
         """Perform one reconciliation action, and return whether the actions after it should still run."""
@@ -389,7 +405,7 @@ class HostingService:
         await slot.close()
         if slot in self.hosts.slots:
             self.hosts.remove(slot)
-            self._due.set()
+            self._rounds.wake()
         if why:
             self._log.emit("unload", text=f"{slot.name}: {why}", model=slot.name, why="told")
 
@@ -403,7 +419,7 @@ class HostingService:
             self.hosts.remove(slot)
         else:
             self._find(model, instead_of=slot)
-        self._due.set()
+        self._rounds.wake()
 
     async def _delete(self, effect: Delete) -> None:
         """Delete a model's files and clear the pending deletion.
@@ -440,7 +456,7 @@ class HostingService:
         }
         if offers != self._offers:
             self._offers = offers
-            self._due.set()
+            self._rounds.wake()
 
     def _on_deleted(self, model: ListEntry) -> None:
         if deletion_applies(model, self.situation()):
@@ -475,7 +491,7 @@ class HostingService:
         self.own_models.forget(slot.name)
         self.participation.note_refusal(slot.name, slot.refusal)
         self.hosts.changed.emit()
-        self._due.set()
+        self._rounds.wake()
 
     def _note_adoption(self, digest: str) -> None:
         self._adopted.add(digest)

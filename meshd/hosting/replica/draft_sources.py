@@ -54,7 +54,7 @@ from meshd.models.sizes.offload import GpuLimit
 from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.models.storage.store_thread import in_store_thread
 from meshd.planning.node_memory import draft_size
-from meshd.ticks import tick
+from meshd.ticks import next_tick
 from meshd.vocabulary import MB, ModelSpec, NodeId, Route
 
 log = logging.getLogger(__name__)
@@ -66,8 +66,8 @@ MAX_REMOTE_DRAFT_STREAMS: Final = 32
 KEEP_ALIVE_S: Final = 300.0
 # The service checks the draft model's health and memory at this interval.
 POLL_S: Final = 0.5
-# The store is searched for a suitable draft model at this interval.
-STORE_POLL_S: Final = 3.0
+# The store is searched for a suitable draft model after each change, and otherwise at this interval.
+STORE_POLL_S: Final = 30.0
 INITIAL_BACKOFF_S: Final = 1.0
 MAX_BACKOFF_S: Final = 120.0
 # A slow device loads a draft model at about this rate.
@@ -116,8 +116,9 @@ class DraftService:
         # The delay between attempts to load the draft model doubles until a loaded model has produced draft tokens.
         self._pause_s = INITIAL_BACKOFF_S
         self._wakeup = Wakeup()  # This fires when `_wanted` may have changed, and when a load finishes.
-        self._routes_changed = Wakeup()
-        self._routes_changed.follow_routes(roster)
+        self._routes_or_store_changed = Wakeup()
+        self._routes_or_store_changed.follow_routes(roster)
+        served.store_changed.subscribe(self._routes_or_store_changed.set)
         roster.changed.subscribe(self._wakeup.set)
         served.changed.subscribe(self._wakeup.set)
 
@@ -224,6 +225,7 @@ class DraftService:
     async def _await_sibling(self, large: LocalModel, serving: ServingService) -> None:
         """Use a small model of the same family as the draft model, once it is stored and can speed up decoding."""
         while not self._name and (sibling := draft_model_of(large.spec.name)):
+            changed = self._routes_or_store_changed.upcoming
             has_idle_time = serving.placement.gpus or len(self._roster.directory.holders(large.spec.digest)) > 1
             kernels = self._served.engine.info.kernels if self._served.engine else ""
             if (has_idle_time or helps_on_shared_cpu(large.spec.name, kernels)) and not self._wanted:
@@ -232,7 +234,8 @@ class DraftService:
                     found = await in_store_thread(model.stored_sibling, sibling, self._store)
                     self._name = found.name if found and not self._wanted else ""
                 self._wakeup.set()
-            await self._routes_changed.wait(STORE_POLL_S)
+            with trio.move_on_at(next_tick(STORE_POLL_S)):
+                await changed.wait()
 
     def _note_request(self) -> None:
         self._asked_at = trio.current_time()
@@ -388,7 +391,8 @@ class DraftService:
                     self._check_memory(size_bytes, more_bytes=0)
                 if not (health := loaded.engine.health()).alive:
                     raise EngineFailed(f"its process has ended: {health.reason}")
-                await tick(POLL_S)
+                with trio.move_on_at(next_tick(POLL_S)):
+                    await loaded.engine.closed()
         finally:
             self._loaded = None
             loaded.close()

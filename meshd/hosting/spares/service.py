@@ -27,7 +27,7 @@ from meshd.errors import MeshdError
 from meshd.eventlog import EventLog
 from meshd.hosting.spares.disk_speed import disk_bytes_per_s
 from meshd.hosting.spares.spare_store import DiskUse, SpareStore
-from meshd.hosting.wakeup import Wakeup
+from meshd.hosting.wakeup import on_route_change
 from meshd.inference.engine import Engine
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import Loader
@@ -45,11 +45,12 @@ from meshd.planning.spare_plan import (
     startup_read_bytes,
 )
 from meshd.status.coverage import absent, format_ranges, missing
+from meshd.ticks import Rounds
 from meshd.vocabulary import FIRST_SPARE_GENERATION, MAX_SPARES, MB, LayerRange, NoSpare, SpareDisk
 
 # While the room needs fallback layers on disk (spares), the service checks the disk and the plan at this interval.
 POLL_S: Final = 1.0
-IDLE_POLL_S: Final = 60.0  # This interval applies while the room needs no spares.
+IDLE_POLL_S: Final = 60.0  # This interval applies while the spares match the plan and nothing changes.
 # The plan must be unchanged for this long before this node prepares fallback layers, because it changes often while
 # nodes are joining.
 SETTLE_S: Final = 3.0
@@ -158,8 +159,11 @@ class SpareService:
         self._planned_for: tuple[Sequence[SpareNode], bool] = (), False
         self._planned_at = trio.current_time()  # This is when `_planned` last changed.
         self._changed_at = trio.current_time()  # This is when a spare was last added or dropped.
-        self._routes_changed = Wakeup()
-        self._routes_changed.follow_routes(roster)
+        self._rounds = Rounds(
+            IDLE_POLL_S, inputs=lambda: (roster.directory.announced, takes_part()), is_busy=self._is_busy
+        )
+        on_route_change(roster, self._rounds.wake)
+        served.store_changed.subscribe(self._rounds.wake)
 
     @property
     def needed(self) -> list[LayerRange]:
@@ -172,12 +176,10 @@ class SpareService:
         try:
             async with trio.open_nursery() as nursery:
                 while True:
-                    news = self._routes_changed.upcoming
                     # Store errors are ignored here, because other services report them.
                     with contextlib.suppress(MeshdError):
                         await self._turn(nursery)
-                    with trio.move_on_after(POLL_S if self._spares or self._is_needed() else IDLE_POLL_S):
-                        await news.wait()
+                    await self._rounds.wait(POLL_S)
         finally:
             engines = self._engines()
             self._spares.clear()
@@ -224,6 +226,9 @@ class SpareService:
             await self._store.note_pooled()
         self._offer_stored(use)
         await self._offer_disk(use)
+        # The previous plan has been in force until now, however long ago the last round was.
+        for layers in self._spares.keys() & self._planned:
+            self._spares[layers].note_needed()
         planned = self._plan()
         for spare in list(self._spares.values()):
             if why := self._why_drop(spare, planned, use):
@@ -234,6 +239,12 @@ class SpareService:
             nursery.start_soon(self._evict, list(self._spares))
         self._explain(use)
         self._show()
+
+    def _is_busy(self) -> bool:
+        """Return whether a spare has yet to be started, replaced or dropped, or a backoff is about to end."""
+        all_run = all(spare.engine and spare.engine.health().alive for spare in self._spares.values())
+        is_retry_due = any(abs(at - trio.current_time()) <= POLL_S for at in (self._pause.until, self._broken_until))
+        return not all_run or is_retry_due or self._spares.keys() != set(self._planned)
 
     def _is_eviction_due(self, use: DiskUse) -> bool:
         """Return whether it is time to try deleting the files of fallback layers that are no longer needed."""

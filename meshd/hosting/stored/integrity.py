@@ -42,11 +42,12 @@ from meshd.status.model import Reason, ReasonCode
 from meshd.system.disk import read_uncached
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
-from meshd.ticks import tick
+from meshd.ticks import Rounds
 from meshd.vocabulary import LayerRange, slowest_s, stored_name
 
 # The model's folder is checked for modified files at this interval.
 POLL_S: Final = 1.0
+RESYNC_S: Final = 60.0  # This interval applies while the store reports no change.
 # The first background check of the model's files (scrub) starts after this delay. It skips the tensors that a load has
 # already verified.
 FIRST_SCRUB_S: Final = 30.0
@@ -178,6 +179,8 @@ class IntegrityService:
         """Check and repair the model's files until cancelled."""
         if (folder := self._folder) is None:
             return
+        rounds = Rounds(RESYNC_S, inputs=lambda: self._served.stage, is_busy=lambda: bool(self._damaged))
+        self._served.store_changed.subscribe(rounds.wake)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._scrub, folder)
             nursery.start_soon(self._keep_repairing, folder)
@@ -186,7 +189,7 @@ class IntegrityService:
                 with contextlib.suppress(MeshdError):
                     await self._poll_folder(folder)
                 self.polled.set()
-                await tick(POLL_S)
+                await rounds.wait(POLL_S)
 
     # --- finding damage -----------------------------------------------------------------------------------------------
 

@@ -66,6 +66,11 @@ class StoreReader:
         return True
 
     @property
+    def is_failing(self) -> bool:
+        """Whether the last scan failed or timed out."""
+        return self.fault is not None or self._misses > 0
+
+    @property
     def _scan_timeout_s(self) -> float:
         """The timeout for a scan, which grows for a store that is consistently slow."""
         return min(max(MIN_READ_TIMEOUT_S, 3 * self._least_s), MAX_READ_TIMEOUT_S)

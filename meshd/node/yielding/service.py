@@ -20,6 +20,7 @@ from meshd.node.yielding.policy import OwnerNeed, YieldPolicy
 from meshd.node.yielding.power import PowerManager
 from meshd.node.yielding.usage import UsageMeter, process_table
 from meshd.signals import Signal
+from meshd.ticks import tick
 
 # Other programs' resource usage and this node's activity are sampled at this interval.
 SAMPLE_S: Final = 0.5
@@ -124,13 +125,13 @@ class YieldService:
         what = "keep the device awake"
         while True:
             while not self._computing():
-                await trio.sleep(SAMPLE_S)
+                await tick(SAMPLE_S)
             try:
                 async with power.awake():
                     self._problems[what] = ""
                     with trio.move_on_after(LINGER_S) as lingering:
                         while True:
-                            await trio.sleep(SAMPLE_S)
+                            await tick(SAMPLE_S)
                             if self._computing():
                                 lingering.deadline = trio.current_time() + LINGER_S
             except LocalError as error:

@@ -151,6 +151,8 @@ async def test_survivors_reload_under_a_running_answer(script):
     first, middle, last = await thirds(script)
     await spared(script, first)
     assert [len(device.layers) for device in (first, middle, last)] == [4, 4, 4]
+    for device in (first, last):
+        device.disk.fastest_s = 0.5  # The KV cache moves through a spare only if the reload outlasts a step.
     wish = await answer_during(script, first, middle.kill, tokens=400)
     assert wish.final is not None
     assert (first.layers, last.layers, on_disk(wish.final)) == (FRONT, BACK, [])

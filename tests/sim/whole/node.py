@@ -46,6 +46,7 @@ class Disk:
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
+        self.fastest_s = 0.0
         self.slowest_s = rng.choice([0.0, 2.0, 8.0])
         self.failing = rng.choice([0.0, 0.0, 0.1])
         self.spoilt_copies = rng.choice([0.0, 0.0, 0.3])
@@ -54,7 +55,7 @@ class Disk:
 
     async def read(self, progress: Callable[[str, float], None]) -> None:
         """Before the engine is there. Raises EngineFailed."""
-        takes_s = self._rng.uniform(0.0, self.slowest_s)
+        takes_s = self._rng.uniform(self.fastest_s, self.slowest_s)
         for share in (0.25, 0.5, 0.75, 1.0):
             await trio.sleep(takes_s / 4)
             progress("loading", share)
