@@ -4,7 +4,8 @@ The service follows the plan from `planning/spare_plan.py`. A spare is announced
 an engine of the served model, which routes and KV replication use like the in-memory engine. Only a node that holds
 layers of the model keeps spares, because they share that engine's KV cache memory.
 
-The background scheduler decides when a spare is fetched and verified. Times are monotonic seconds.
+The background scheduler decides when a spare is fetched and verified. A large spare whose files are stored is verified
+early, while the peer that it will protect is still fetching its layers. Times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import contextlib
 import itertools
 import math
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -56,6 +57,10 @@ IDLE_POLL_S: Final = 60.0  # This interval applies while the spares match the pl
 SETTLE_S: Final = 3.0
 # Fallback layers that a new replica has made unnecessary are kept for this long, in case that replica leaves again.
 UNNEEDED_S: Final = 30.0
+# Smaller spares are verified within seconds, so they gain nothing from an early start.
+MIN_EARLY_BYTES: Final = 1024 * MB
+# An early spare stays hidden for at most this long while the holder of its layers awaits admission.
+_ADMISSION_WAIT_S: Final = 60.0
 RETRY_S: Final = (5.0, 1800.0)  # These are the initial and maximum delays of the exponential backoff after a failure.
 # If the disk has space, the files of fallback layers are kept for this long after they were last needed.
 FILE_RETENTION_S: Final = 600.0
@@ -67,8 +72,10 @@ TEMPORARY_ENGINE_TIMEOUT_S: Final = 60.0
 class _Spare:
     """A range of fallback layers that this node keeps on disk or is preparing. ``engine`` is set once it is verified."""
 
-    def __init__(self, layers: LayerRange) -> None:
+    def __init__(self, layers: LayerRange, *, is_early: bool = False) -> None:
         self.layers = layers
+        # An early spare is not advertised. Otherwise a model that is still loading would run from disk without consent.
+        self.is_early = is_early
         self.engine: Engine | None = None
         self.needed_at = trio.current_time()  # This is the last time that the plan included this spare.
         self.awake_until = -math.inf
@@ -84,6 +91,9 @@ class _Spare:
     def stay_awake(self, seconds: float) -> None:
         self.note_needed()
         self.awake_until = self.needed_at + seconds
+
+    def announce(self) -> None:
+        self.is_early = False
 
     def set_engine(self, engine: Engine | None) -> None:
         self.engine = engine
@@ -168,7 +178,7 @@ class SpareService:
     @property
     def needed(self) -> list[LayerRange]:
         """The layer ranges that must run from this node's disk, because some of their layers are in no node's memory."""
-        return list(filter(self._is_last, self._spares))
+        return [layers for layers, spare in self._spares.items() if self._is_awaited(spare)]
 
     async def run(self) -> None:
         """Keep this node's on-disk fallback layers (spares) in line with the plan, until cancelled."""
@@ -181,7 +191,7 @@ class SpareService:
                         await self._turn(nursery)
                     await self._rounds.wait(POLL_S)
         finally:
-            engines = self._engines()
+            engines = _engines(self._spares.values())
             self._spares.clear()
             self._served.take_spares((), (), None)
             self._served.take_stored(())
@@ -230,6 +240,8 @@ class SpareService:
         for layers in self._spares.keys() & self._planned:
             self._spares[layers].note_needed()
         planned = self._plan()
+        if not planned:
+            self._begin_early(use, nursery)
         for spare in list(self._spares.values()):
             if why := self._why_drop(spare, planned, use):
                 await self._drop(spare, why)
@@ -337,7 +349,7 @@ class SpareService:
             return ""
         if not self._takes_part():
             return "this node has left the model"
-        if self._store.exceeds_disk_limit(use) and not self._is_last(spare.layers):
+        if self._store.exceeds_disk_limit(use) and not self._is_awaited(spare):
             return "the disk is needed"
         is_unneeded = now >= spare.needed_at + (UNNEEDED_S if spare.engine else SETTLE_S)
         return "it is no longer needed" if is_unneeded else ""
@@ -357,9 +369,34 @@ class SpareService:
                 self._spares[layers] = _Spare(layers)
                 self._changed_at = now
             spare = self._spares.get(layers)
+            is_admitting = self._is_last(layers) and not missing(held, layers)
+            if spare is not None and not (is_admitting and now < self._planned_at + _ADMISSION_WAIT_S):
+                spare.announce()
             has_its_turn = is_urgent or (not self._is_taking() and now >= self._pause.until)
             if spare is not None and spare.engine is None and not spare.is_being_prepared and has_its_turn:
                 spare.begin(nursery, self._take)
+
+    def _begin_early(self, use: DiskUse, nursery: trio.Nursery) -> None:
+        """Verify the stored spares that the plan will assign to this node once its peers have loaded their layers.
+
+        That takes a minute for 7 GB, which would otherwise slow the first responses and leave them unprotected.
+        """
+        loads = [load for peer in self._roster.directory.peers if (load := peer.advert.offer.loading)]
+        if not loads or self._disk is None:
+            return
+        is_fetching = any(load.stage == "fetching" for load in loads)
+        loaded = [replace(node, held=node.held or node.loading) for node in self._planned_for[0]]
+        for layers in plan_spares(self._sizes, loaded).get(self._roster.self_id, []):
+            is_worthwhile = is_fetching and use.has(layers) and self._local.spec.stored_bytes(layers) >= MIN_EARLY_BYTES
+            if layers in self._spares:
+                self._spares[layers].note_needed()
+            elif is_worthwhile and not self._is_taking() and len(self._spares) < MAX_SPARES:
+                self._spares[layers] = _Spare(layers, is_early=True)
+                self._spares[layers].begin(nursery, self._take)
+
+    def _is_awaited(self, spare: _Spare) -> bool:
+        """Return whether requests depend on this spare."""
+        return not spare.is_early and self._is_last(spare.layers)
 
     def _has_brief_outage(self) -> bool:
         """Return whether a peer may be missing from the plan only because of a brief network outage."""
@@ -379,7 +416,7 @@ class SpareService:
     # --- actions ------------------------------------------------------------------------------------------------------
 
     async def _take(self, spare: _Spare) -> None:
-        turn = partial(self._served.background.turn, is_awaited=partial(self._is_last, spare.layers))
+        turn = partial(self._served.background.turn, is_awaited=partial(self._is_awaited, spare))
         try:
             await self._store.fetch(spare.layers, partial(turn, BackgroundJob.SPARE_FETCH))
         except MeshdError as error:
@@ -427,7 +464,7 @@ class SpareService:
         """
         self._pause.begin(trio.current_time())
         self._disk = None
-        if not self._is_last(spare.layers):
+        if not self._is_awaited(spare):
             self._spares.pop(spare.layers, None)
         self._emit(spare.layers, "failed", f"cannot be a spare here: {why}", "warning")
 
@@ -465,16 +502,14 @@ class SpareService:
         """Allow the disk-backed engines to sleep while idle, except those that the room needs to serve requests."""
         for spare in self._spares.values():
             if spare.engine is not None:
-                is_needed = self._is_last(spare.layers) or trio.current_time() < spare.awake_until
+                is_needed = self._is_awaited(spare) or trio.current_time() < spare.awake_until
                 spare.engine.stand_by(not is_needed)
-
-    def _engines(self) -> list[Engine]:
-        return [spare.engine for spare in self._spares.values() if spare.engine is not None]
 
     def _show(self) -> None:
         before = self._served.offers()
-        coming = [spare.layers for spare in self._spares.values() if spare.engine is None]
-        self._served.take_spares(self._engines(), coming, self._disk)
+        announced = [spare for spare in self._spares.values() if not spare.is_early]
+        coming = [spare.layers for spare in announced if spare.engine is None]
+        self._served.take_spares(_engines(announced), coming, self._disk)
         self._served.take_stored(self._stored, self._no_spare)
         if self._served.offers() != before:
             self._served.changed.emit()
@@ -483,3 +518,7 @@ class SpareService:
         name = self._local.spec.name
         text = f"layers {layers} of {name} {words}"
         self._log.emit("spare", level=level, text=text, model=name, layers=layers.json(), state=state)
+
+
+def _engines(spares: Collection[_Spare]) -> list[Engine]:
+    return [spare.engine for spare in spares if spare.engine is not None]

@@ -219,6 +219,9 @@ def test_a_trial_run_steps_back_only_while_its_node_can_answer(stored, monkeypat
             for stage in (StageState(), *loading, StageState(layers=stored.spec.whole), StageState(layers=part)):
                 take_stage(node.served, stage)
                 await trio.sleep(2)
+            node.expected._trial._peer_waits = lambda: True
+            take_stage(node.served, StageState(layers=stored.spec.whole))
+            await trio.sleep(2)
             nursery.cancel_scope.cancel()
 
     trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))

@@ -1,13 +1,53 @@
 """The background scheduler in a room of whole daemons."""
 
+from unittest import mock
+
 import pytest
 import trio
 
 from meshd.background_policy import Activity, BackgroundJob
-from tests.sim.models.spared import SPARES, A, answer_during, spared
+from meshd.hosting.spares import service
+from tests.sim.models.spared import SPARES, A, answer_during, halves, spared
 from tests.sim.whole.models import SIZES, story
 
 pytestmark = pytest.mark.slow
+
+
+async def while_a_peer_fetches(script):
+    """Return two devices, 30 s into the second one's fetch of 40 s. The first one needs 20 s to verify a spare."""
+
+    async def fetch(progress):
+        for second in range(40):
+            progress("fetching", second / 40)
+            await trio.sleep(1)
+
+    with mock.patch.object(service, "MIN_EARLY_BYTES", 0):
+        front, back = await halves(script)
+        back.disk.read = fetch
+        await script.until(lambda: front.host and front.host.served.engine)
+        front.disk.read = lambda _progress: trio.sleep(20)
+        await trio.sleep(30)
+    assert front.host.served.offers()[0].spares == ()
+    return front, back
+
+
+@story
+async def test_a_device_with_the_files_protects_the_first_response(script):
+    front, back = await while_a_peer_fetches(script)
+    await script.until(lambda: len(front.host.roster.directory.holders(front.host.digest)) == 2)
+    (recovery,) = (await answer_during(script, front, back.kill, tokens=20)).final["recoveries"]
+    assert recovery["from_disk"]
+    assert recovery["stall_ms"] < 3000
+
+
+@story
+async def test_an_early_spare_serves_nothing_and_is_dropped_if_its_peer_never_loads(script):
+    front, back = await while_a_peer_fetches(script)
+    spares = front.host.serving._spares._spares
+    assert spares
+    await back.kill()
+    assert (await script.ask(front, A, deadline_s=10.0)).wish.final is None
+    await script.until(lambda: not spares, 120.0)
 
 
 @story
