@@ -281,8 +281,10 @@ class Record:
         if not is_literal(seen.host):
             return self.advert.outside is not None and seen.host == self.advert.outside.host
         own = self.advert.addresses
+        if any(each.host == seen.host for each in own):
+            return False
         may_be_neighbour = not seen.is_public and all(each.is_public or not is_literal(each.host) for each in own)
-        return not (seen.is_loopback or may_be_neighbour) and all(each.host != seen.host for each in own)
+        return not (seen.is_loopback or may_be_neighbour)
 
     @property
     def is_indirect(self) -> bool:

@@ -83,13 +83,24 @@ class ModelKv:
     async def share_with(self, engine: Engine) -> None:
         """Keep rebalancing the KV budget with ``engine``, which runs from disk, until that engine stops."""
         self._from_disk.append(engine)
+        divided_for: object = None
         try:
             while engine.health().alive:
-                self._divide()
+                if (usage := self._usage()) != divided_for:
+                    divided_for = usage
+                    self._divide()
                 await tick(REBALANCE_INTERVAL_S)
         finally:
             self._from_disk.remove(engine)
             self._divide()
+
+    def _usage(self) -> object:
+        """Return the inputs of `_divide` that change without notice."""
+        healths = [(engine, engine.health()) for engine in (self._served.engine, *self._from_disk) if engine]
+        return [
+            (engine, engine.info, each.kv_used_bytes, each.kv_held_bytes, each.kv_total_bytes, each.kv_claimed_bytes)
+            for engine, each in healths
+        ]
 
     def _divide(self) -> None:
         tokens = self._common_tokens([engine.info.layers for engine in self._from_disk])

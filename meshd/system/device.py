@@ -32,6 +32,7 @@ _ALL_CORES: Final = sys.platform == "win32"
 _MIN_FAST_CORE_CAPACITY: Final = 0.55
 # This reads the Size and EfficiencyClass fields of SYSTEM_LOGICAL_PROCESSOR_INFORMATION_EX.
 _CORE_RECORD: Final = struct.Struct("<4xIxB")
+_NO_LIMIT: Final = 1 << 62  # Without a memory limit, cgroup v1 shows a larger number than this, and v2 shows "max".
 _CPU_SENSORS: Final = ("coretemp", "k10temp", "zenpower", "cpu_thermal", "soc_thermal", "acpitz")
 
 if not _HAS_PROC:
@@ -82,7 +83,7 @@ def memory(root: Path = _ROOT) -> Memory:
     if not _HAS_PROC:
         found = psutil.virtual_memory()
         return Memory(found.available, found.total)
-    machine = _pairs(_read(root / "proc/meminfo"))
+    machine = _pairs(_read(root / "proc/meminfo"), "Mem", "Cached")
     if "MemTotal" not in machine:
         raise OSError(errno.ENOENT, "no MemTotal in /proc/meminfo")
     free = machine.get("MemAvailable", machine.get("MemFree", 0) + machine.get("Cached", 0)) * 1024
@@ -100,7 +101,7 @@ def private_bytes(pid: int, root: Path = _ROOT) -> int:
             return psutil.Process(pid).memory_info().rss
         except psutil.Error:
             return 0
-    return _pairs(_read(root / f"proc/{pid}/status")).get("RssAnon", 0) * 1024
+    return _pairs(_read(root / f"proc/{pid}/status"), "RssAnon").get("RssAnon", 0) * 1024
 
 
 def cores(root: Path = _ROOT, cpus: Collection[int] | None = None, *, efficient: bool = _ALL_CORES) -> int:
@@ -247,23 +248,23 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
     for line in _read(root / "proc/self/cgroup").splitlines():
         _, _, place = line.partition(":")
         controllers, _, name = place.partition(":")
-        path = PurePosixPath(name.lstrip("/"))
         if (mount := mounts.get(controller if controller in controllers.split(",") else controllers)) is None:
             continue
+        path = PurePosixPath(name.lstrip("/"))
         if ".." not in path.parts:
             yield from (mount / group for group in (path, *path.parents) if group.name)
 
 
 def _memory_limits(group: Path) -> Iterator[tuple[int, int]]:
-    """Yield ``(limit, used)`` in bytes for each memory limit of a cgroup. The page cache counts as free."""
-    used = _numbers(_read(group / "memory.current")) or _numbers(_read(group / "memory.usage_in_bytes"))
-    if not used:
+    """Yield ``(limit, used)`` in bytes for a cgroup's lowest memory limit, if any. The page cache counts as free."""
+    names = "memory.max", "memory.high", "memory.limit_in_bytes"
+    limit = min((number for name in names for number in _numbers(_read(group / name))), default=_NO_LIMIT)
+    if limit >= _NO_LIMIT:
         return
-    stat = _pairs(_read(group / "memory.stat"))
+    stat = _pairs(_read(group / "memory.stat"), "total_", "inactive_file", "active_file")
     cached = [stat.get(f"total_{name}", stat.get(name, 0)) for name in ("inactive_file", "active_file")]
-    for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
-        for limit in _numbers(_read(group / name)):  # The value "max" (no limit) gives an empty list.
-            yield limit, used[0] - sum(cached)
+    for used in _numbers(_read(group / "memory.current")) or _numbers(_read(group / "memory.usage_in_bytes")):
+        yield limit, used - sum(cached)
 
 
 def _cpu_quota(group: Path) -> Iterator[float]:
@@ -309,7 +310,7 @@ def _numbers(text: str) -> list[int]:
         return []
 
 
-def _pairs(text: str) -> dict[str, int]:
-    """Parse lines of ``name number`` or ``name: number kB`` into a dict."""
-    words = (line.replace(":", " ").split() for line in text.splitlines())
+def _pairs(text: str, *prefixes: str) -> dict[str, int]:
+    """Parse lines of ``name number`` or ``name: number kB`` into a dict, if they start with one of ``prefixes``."""
+    words = (line.replace(":", " ").split() for line in text.splitlines() if line.startswith(prefixes))
     return {word[0]: number for word in words if len(word) > 1 for number in _numbers(word[1])}
