@@ -58,7 +58,7 @@ PURE = [
         "rerouter step_window admission_wait",
         "chain.relay.": "hop hops memory_queue",
         "chain.reuse.": "affinity kv_space locations messages prefix_lookup thresholds",
-        "chain.routing.": "candidates crossings speedup splits stats peer_stats policy bandit planner "
+        "chain.routing.": "candidates cost crossings draft_plan splits stats peer_stats policy bandit planner "
         "offline_holders black_holes",
         "chain.vision.": "messages cache",
         "cli.launch.": "agents invocation",

@@ -24,8 +24,8 @@ from meshd.chain.relay.relay import Relay, StateSource
 from meshd.chain.request import Events, GenerationRequest, NextTurn
 from meshd.chain.reuse.messages import Follow
 from meshd.chain.reuse.shared_prefill import SharedPrefills
+from meshd.chain.routing.cost import DraftEstimate
 from meshd.chain.routing.planner import Planner
-from meshd.chain.routing.splits import DraftEstimate
 from meshd.chain.streams import SessionStreams
 from meshd.directory import Roster
 from meshd.eventlog import EventLog

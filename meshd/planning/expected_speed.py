@@ -29,11 +29,12 @@ class ExpectedSpeed:
     """The expected time of one token, made up of a network hop for each stage and the reads of weights."""
 
     stages: int
+    hop_us: int
     reads: tuple[MemoryRead, ...]
 
     @property
     def hops_us(self) -> int:
-        return self.stages * HOP_US
+        return self.stages * self.hop_us
 
     @property
     def token_us(self) -> int:
@@ -46,12 +47,13 @@ class ExpectedSpeed:
         return longest if longest.time_us >= self.hops_us else None
 
 
-def expected_speed(spec: ModelSpec, devices: Sequence[RoomDevice]) -> ExpectedSpeed | None:
+def expected_speed(spec: ModelSpec, devices: Sequence[RoomDevice], rtt_us: int) -> ExpectedSpeed | None:
     """Return the per-token latency of the fastest route through devices of known speed, or None if they lack layers."""
     route = fastest_route(spec, [device for device in devices if device.ram_mb_per_s])
     if not route:
         return None
-    return ExpectedSpeed(len(route), tuple(read for hop in route for read in _reads_of(spec, hop)))
+    hop_us = HOP_US + (rtt_us // 2 if len(route) > 1 else 0)
+    return ExpectedSpeed(len(route), hop_us, tuple(read for hop in route for read in _reads_of(spec, hop)))
 
 
 def _reads_of(spec: ModelSpec, hop: TimedHop) -> Iterator[MemoryRead]:

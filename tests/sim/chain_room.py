@@ -34,7 +34,7 @@ from meshd.chain.effects import (
 )
 from meshd.chain.entry.replicas import DirectoryReplicas
 from meshd.chain.entry.session import Session
-from meshd.chain.messages import ChainMessage, LossReason, Lost, Need, Opened, Progress, Reply, Skipped
+from meshd.chain.messages import ChainMessage, LossReason, Lost, Need, Opened, Progress, Reply, Skipped, Step
 from meshd.chain.relay.hops import CachedPrefix, HeldLayers, HopTable, LoggedRows, Missing, Outcome, RunFailed
 from meshd.chain.request import GenerationRequest
 from meshd.directory import Directory, Member
@@ -81,7 +81,19 @@ class SimNode:
     inbox: list[Callable[[], None]] = field(default_factory=list)
     forgotten: Counter[SessionId] = field(default_factory=Counter)
     wake_at: float = math.inf
-    guesses_until: float = 0.0  # its engine is busy with a draft head
+    guesses_until: float = 0.0  # its engine is busy with a draft head or a draft model
+    is_computing: bool = False
+    waiting: list[Callable[[], None]] = field(default_factory=list)
+
+    def between_steps(self, work: Callable[[], None]) -> None:
+        self.waiting.append(work)
+        if not self.is_computing:
+            self.end_step()
+
+    def end_step(self) -> None:
+        self.is_computing = False
+        while self.waiting:
+            self.waiting.pop(0)()
 
     @property
     def responsive(self) -> bool:
@@ -127,6 +139,8 @@ class SimRoom:
         self.events: deque[tuple[float, tuple[object, ...]]] = deque(maxlen=4000)
         self.messages: Counter[str] = Counter()
         self.latency_s = 0.0005
+        self.wire_s = 0.0  # how long one row of activations occupies the channel that all links share
+        self._sends_until = 0.0
         self.computes_until = 0.0  # when the last work that an engine has begun is done
         self.heads = {}  # by session: the `ScriptedHead` of its exits
         self.row_share = 0.0  # what a further row costs, as a share of the first
@@ -182,6 +196,7 @@ class SimRoom:
                 ),
                 state=NodeStatus.ALIVE,
                 admitted=True,
+                bytes_per_s=1 / self.wire_s if self.wire_s else math.inf,
             )
             for n in self.nodes.values()
             if n.alive
@@ -292,15 +307,21 @@ class SimRoom:
             digest=DIGEST,
             num_layers=self.num_layers,
             route=planned.hops,
-            replicas=DirectoryReplicas(self.planner, lambda: self.directory, DIGEST, planned.hops),
+            replicas=DirectoryReplicas(self.planner, lambda: self.directory, DIGEST, planned.hops, row_bytes=1),
             now=self.now,
-            speculation=Speculation(drafts, lambda node: self.nodes[node].pipelines),
+            speculation=Speculation(
+                drafts, lambda node: self.nodes[node].pipelines, wire_s=self.wire_s * (len(planned.hops) - 1)
+            ),
         )
         one = Running(core, node_id(entry), self.now, request.deadline_s or 1e9)
         self.running[session], self.heads[session] = one, head
         self.note("REQUEST", session[-4:], "route", [(short(h.node_id), str(h.layers)) for h in planned.hops])
         self._session_effects(one, core.start(self.now))
         return one
+
+    def guessed(self) -> None:
+        for one in self.running.values():
+            self._session_effects(one, one.core.guessed(self.now))
 
     def cancel(self, one: Running) -> None:
         self.note("CANCEL", one.core.session[-4:])
@@ -434,6 +455,7 @@ class SimRoom:
                     self._work(node, effect)
                 case Abort():
                     self.nodes[node].aborted.add((self.nodes[node].epoch, effect.ticket))
+                    self.nodes[node].end_step()
                 case Forget():
                     self.nodes[node].forgotten[effect.session] += 1  # what is under way for it is cancelled
                     if worker := self.nodes[node].worker:
@@ -446,6 +468,7 @@ class SimRoom:
         if not (isinstance(job, ReadLog) or only_guesses):
             rows = job.run.n if isinstance(job, Compute) else 1
             delay = one.step_s * self.rng.uniform(0.8, 1.2) * (1 + self.row_share * min(rows - 1, 16))
+            one.is_computing = True
         wait_s = max(0.0, one.guesses_until - self.now)
         self.computes_until = max(self.computes_until, self.now + wait_s + delay)
         draws = isinstance(job, Compute) and job.run.sampling and job.run.emit
@@ -473,6 +496,7 @@ class SimRoom:
         def compute() -> None:
             if not is_wanted():
                 return
+            one.end_step()
             outcome = _outcome(one.worker, job)
             if isinstance(outcome, Ran):
                 outcome = structs.replace(outcome, compute_ms=1000 * delay)
@@ -498,8 +522,11 @@ class SimRoom:
             attempt = getattr(message, "attempt", None)
             self.after(2 * self.latency_s, lambda: self._tell_broken(source, to, LossReason.REFUSED, attempt))
             return
+        sent_at = self.now
+        if self.wire_s and isinstance(message, Step) and message.plan.origin:
+            sent_at = self._sends_until = max(self.now, self._sends_until) + message.n * self.wire_s
         for delay in self.lossy() if self.lossy else [0.0]:
-            at = self.now + self.latency_s * self.rng.uniform(0.5, 1.5) + delay
+            at = sent_at + self.latency_s * self.rng.uniform(0.5, 1.5) + delay
             if not delay:  # a link is ordered; only what a test delays on purpose overtakes
                 at = max(at, self._busy_until.get((source, to), 0.0))
                 self._busy_until[source, to] = at

@@ -13,6 +13,7 @@ from meshd.inference.hash_engine import reference
 from meshd.vocabulary import LayerRange
 from tests.fakes.drafts import ScriptedDrafts, ScriptedHead
 from tests.sim.chain_room import SimRoom, node_id
+from tests.sim.timed_drafts import TimedDrafts
 
 LAYERS, TOKENS, PASS_S = 8, 200, 0.2
 PROMPT = tuple(b"Once upon a time")
@@ -72,6 +73,33 @@ def test_a_draft_head_is_asked_for_as_many_guesses_as_pay(stages, row_share, rig
     room = room_of(stages, row_share=row_share)
     head = ScriptedHead((*PROMPT, *WANT), Random(1), right, PASS_S / 10)
     assert speed(room, [HeadDrafts()], head=head) >= least
+
+
+def speed_with_draft_model(stages, right, *, latency_s=0.001, wire_s=0.0):
+    """On CPUs, whose last stage also runs the draft model. None for ``right`` turns it off."""
+    room = room_of(stages, latency_s=latency_s, row_share=0.13)
+    room.wire_s = wire_s
+    room.publish()
+    if right is None:
+        return speed(room, [])
+    wrong = Random(1).sample(range(TOKENS), round(TOKENS * (1 - right)))
+    fixed = (*PROMPT, *(token ^ (at in wrong) for at, token in enumerate(WANT)))
+    return speed(room, [TimedDrafts(room, stages, fixed, 0.12 * PASS_S)])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("stages", "latency_s", "prose", "code"), [(2, 0.001, 1.3, 1.8), (4, 0.001, 1.5, 2.3), (4, 0.006, 1.35, 2.1)]
+)
+def test_more_devices_are_faster_although_one_of_them_pays_for_the_draft_model(stages, latency_s, prose, code):
+    assert speed_with_draft_model(stages, 0.55, latency_s=latency_s) >= prose
+    assert speed_with_draft_model(stages, 0.85, latency_s=latency_s) >= code
+
+
+@pytest.mark.slow
+def test_drafts_never_slow_a_response_whose_links_are_the_bottleneck():
+    plain, *drafted = (speed_with_draft_model(4, right, wire_s=0.1) for right in (None, 0.0, 0.55, 0.85))
+    assert min(drafted) >= 0.95 * plain
 
 
 def speed_with_head(shares, changed=lambda message: message):

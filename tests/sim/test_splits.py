@@ -10,7 +10,7 @@ from tests.sim.models.rooms import sees
 from tests.sim.whole.asking import Attempt, Wish, call
 from tests.sim.whole.models import story
 
-MODEL = "hash:8,step_ms=40"
+MODEL = "hash:8,step_ms=100"
 PROMPT = "Once upon a time"
 TOKENS = 40
 WANT = reference(tuple(PROMPT.encode()), TOKENS, 8)

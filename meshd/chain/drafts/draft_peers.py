@@ -6,7 +6,6 @@ A request never waits for a drafter. It uses those that are ready, while a bette
 from __future__ import annotations
 
 import logging
-from collections import defaultdict
 from collections.abc import Mapping
 from typing import Final
 
@@ -14,9 +13,8 @@ import trio
 
 from meshd.chain.drafts.drafter import DraftLatency, ModelDrafter
 from meshd.chain.drafts.remote_drafter import RemoteDrafter, invite
-from meshd.chain.routing.candidates import idle_layer_ms
-from meshd.chain.routing.speedup import HOP_OVERHEAD_S
-from meshd.chain.routing.splits import head_layers
+from meshd.chain.routing.cost import HOP_OVERHEAD_S, Pace, RequestShape, head_layers, route_cost
+from meshd.chain.routing.draft_plan import DEFAULT_ACCEPTANCE_RATE, DEFAULT_DRAFT_COST, speculative_token_s
 from meshd.directory import Directory, Member, Roster
 from meshd.errors import MeshdError
 from meshd.links.interface import Links
@@ -28,10 +26,9 @@ log = logging.getLogger(__name__)
 INVITE_TIMEOUT_S: Final = 300.0
 REFUSAL_BACKOFF_S: Final = 60.0  # A peer that refuses to run the draft model is not asked again for this long.
 MAX_INVITATIONS: Final = 4  # One request asks at most this many peers to run the draft model.
-_DEFAULT_DRAFT_COST: Final = 0.125  # A draft token is assumed to cost this fraction of a target model pass.
 # The draft model runs on a peer only if that is expected to be this many times faster than running it locally. The
 # margin exists because drafting uses the peer's memory, and advertised speeds are rough.
-_MIN_REMOTE_SPEEDUP: Final = 1.1
+_MIN_REMOTE_SPEEDUP: Final = 1.03
 
 
 def rank_draft_nodes(
@@ -39,31 +36,28 @@ def rank_draft_nodes(
 ) -> list[NodeId]:
     """Return the nodes that could compute draft tokens for a request on ``route``, best first.
 
-    ``known_s`` holds the measured seconds per draft token. An accepted draft yields a token after the slowest stage's
-    time or the drafting time, whichever is longer. On a node that runs a stage, drafting alternates with that stage, so
-    a light stage is best. The first stage is busy right after a rejection, when drafts are most urgent, so its drafting
-    time is weighted by 1.5.
+    ``known_s`` holds the measured seconds per draft token. On a node that runs a stage, drafting alternates with that
+    stage, so a light stage late in the route is best.
     """
     me = directory.self_id
     members = {member.node_id: member for member in directory.peers if _can_draft(member, spec.digest)}
-    stages_s = _stages_s(directory, spec, route)
-    slowest_s = max(stages_s.values(), default=0.0)
+    cost = route_cost(directory, route, RequestShape(head_layers=head_layers(spec)))
     own_claim = directory.me.advert.capability.layer_ms_1 if directory.me else 0.0
 
     def draft_token_s(member: Member) -> float:
         claim = member.advert.capability.layer_ms_1
         if me in known_s:
             return known_s[me] * (claim / own_claim if claim and own_claim else 1.0) + round_trip_s(member)
-        return _DEFAULT_DRAFT_COST * idle_layer_ms(member) * spec.num_layers / 1000 + round_trip_s(member)
+        return DEFAULT_DRAFT_COST * Pace.expected(member).token_s * spec.num_layers + round_trip_s(member)
 
     def token_s(node: NodeId, seconds: float, others: int) -> tuple[float, float]:
-        if others:
-            return max(slowest_s, seconds) + seconds, seconds
-        if len(stages_s) < 2 or node not in stages_s:
-            return max(slowest_s, seconds), seconds
-        compute_s = seconds - (round_trip_s(members[node]) if node != me else 0.0)
-        busy_s = stages_s[node] + compute_s * (1.5 if node == route[0].node_id else 1.0)
-        return max(slowest_s, seconds, busy_s), seconds
+        # On a busy node, each draft token waits for a step of another request.
+        guess_s = seconds + (max(cost.stages_s, default=seconds) if others else 0.0)
+        if not route:
+            return guess_s, guess_s
+        drafting = [stage for stage, hop in enumerate(route) if hop.node_id == node]
+        way_s = min(seconds, round_trip_s(members[node])) if node != me else 0.0
+        return speculative_token_s(cost, DEFAULT_ACCEPTANCE_RATE, guess_s, drafting, way_s=way_s), guess_s
 
     own = token_s(me, known_s.get(me, 0.0), 0)
     peers = {
@@ -73,16 +67,6 @@ def rank_draft_nodes(
     order = sorted(peers, key=peers.__getitem__)
     better = [node for node in order if _MIN_REMOTE_SPEEDUP * peers[node][0] < own[0]]
     return [*better, me, *order[len(better) :]]
-
-
-def _stages_s(directory: Directory, spec: ModelSpec, route: Route) -> dict[NodeId, float]:
-    """Return the seconds per token of each node on ``route``, based on advertised speeds."""
-    stages_s: dict[NodeId, float] = defaultdict(float)
-    for hop in route:
-        if member := directory.get(hop.node_id):
-            layers = len(hop.layers) + (head_layers(spec) if hop.layers.end == spec.num_layers else 0.0)
-            stages_s[hop.node_id] += idle_layer_ms(member) * layers / 1000
-    return stages_s
 
 
 def round_trip_s(member: Member) -> float:

@@ -21,8 +21,9 @@ from typing import Final
 
 from meshd.chain.drafts.guesses import Drafts
 from meshd.chain.drafts.head_drafts import HeadDrafts
-from meshd.chain.drafts.pass_costs import NARROW_ROWS, NO_DRAFTS, TRIAL_PLAN, DraftPlan, PassCosts, RowCost
+from meshd.chain.drafts.pass_costs import TRIAL_PLAN, PassCosts, RowCost
 from meshd.chain.messages import MAX_DRAFTS_IN_FLIGHT, Reply, drafts_accepted
+from meshd.chain.routing.draft_plan import NARROW_ROWS, NO_DRAFTS, DraftPlan
 from meshd.chain.steps import Attempt, StepBuilder
 from meshd.inference.engine import MAX_DRAFTS
 from meshd.vocabulary import NodeId
@@ -47,6 +48,7 @@ class Speculation:
     sources: Sequence[Drafts] = ()
     pipelines: Callable[[NodeId], bool] = lambda _node: True
     row_costs: defaultdict[str, RowCost] = field(default_factory=lambda: defaultdict(RowCost))
+    wire_s: float = 0.0  # This is the route's estimated `RouteCost.wire_s`.
 
 
 def wide_draft_count(attempt: Attempt) -> int:
@@ -77,7 +79,9 @@ class Pipeline:
         self._sources, self._pipelines = speculation.sources, speculation.pipelines
         self._head = next((source for source in self._sources if isinstance(source, HeadDrafts)), None)
         self._row_costs = speculation.row_costs
-        self._costs = {source: PassCosts(self._row_costs[source.source]) for source in self._sources}
+        self._costs = {
+            source: PassCosts(self._row_costs[source.source], speculation.wire_s) for source in self._sources
+        }
         self._last_source: Drafts | None = None  # This source proposed the most recently sent drafts.
         self._proposed: Counter[str] = Counter()
         self._missed = False  # This is True if the last measured step contained a rejected draft.

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import Final
 
+from meshd.chain.routing.cost import least_step_s
 from meshd.chain.routing.planner import Planner
 from meshd.directory import Directory, Member
 from meshd.status.coverage import Arrival, absent, mean_progress
@@ -149,7 +150,9 @@ class DirectoryReplicas:
         guided: bool = False,
         answers: bool = False,
         pictures: bool = False,
+        row_bytes: int = 0,
     ) -> None:
+        self._row_bytes = row_bytes
         self._guided, self._answers, self._images = guided, answers, pictures
         self._planner = planner
         self._directory = directory
@@ -319,15 +322,7 @@ class DirectoryReplicas:
         return member.is_draining or member.admitted is False
 
     def expected_s(self, route: Route, rows: int) -> float:
-        total_ms = self._directory().crossing_ms(hop.node_id for hop in route)
-        for hop in route:
-            member = self._directory().stage(hop)
-            if member is None:
-                continue
-            claim = member.advert.capability
-            per_layer = claim.layer_ms_1 if rows == 1 else claim.layer_ms_64 * max(1.0, rows / 64.0)
-            total_ms += per_layer * len(hop.layers)
-        return total_ms / 1000.0
+        return least_step_s(self._directory(), route, rows, self._row_bytes)
 
     def far_ms(self, node: NodeId) -> float:
         return self._directory().far_ms(node)

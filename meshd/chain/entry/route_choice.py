@@ -30,12 +30,19 @@ from meshd.chain.entry.replicas import (
 )
 from meshd.chain.entry.rerouter import RETRY_S, VERIFICATION_WAIT_S
 from meshd.chain.request import GenerationRequest
-from meshd.chain.reuse.affinity import expected_s, holds_the_only_state, is_busy, prefers_warm_route
+from meshd.chain.reuse.affinity import holds_the_only_state, is_busy, prefers_warm_route
 from meshd.chain.reuse.kv_space import KvSpace
 from meshd.chain.reuse.warm_routes import COLD, WarmRoute, WarmRoutes
 from meshd.chain.routing.bandit import label
+from meshd.chain.routing.cost import (
+    TYPICAL_RESPONSE_TOKENS,
+    DraftEstimate,
+    RequestShape,
+    activation_bytes,
+    head_layers,
+    loaded_cost,
+)
 from meshd.chain.routing.planner import PlannedRoute, Planner
-from meshd.chain.routing.splits import TYPICAL_RESPONSE_TOKENS, DraftEstimate, RequestShape, head_layers
 from meshd.chain.steps import RESERVE_TOKENS
 from meshd.directory import Roster
 from meshd.errors import DeadlineExceeded, StageUnavailable
@@ -142,7 +149,7 @@ class RouteChooser:
         may_stay = space.keeps(warm.hops, warm.cached)
         if warm.hops == chosen.hops and may_stay:
             return chosen
-        chosen = self._with_space(spec, request, space, chosen, now)
+        chosen = self._with_space(spec, work, space, chosen, now)
         running = self._planner.running
         # Move the chat only if the new route has space for its full KV reservation, because a failed move loses the
         # cached state.
@@ -151,18 +158,19 @@ class RouteChooser:
         is_outgrown = not may_stay and has_better_place and not holds_the_only_state(directory, warm.hops)
         if is_outgrown or (warm.if_idle and is_busy(directory, warm.hops, running)):
             return chosen
-        sizes = {"rows": len(request.prompt), "cached": warm.cached, "max_tokens": request.max_tokens}
-        if warm.hops != chosen.hops and prefers_warm_route(directory, warm.hops, chosen.hops, running, **sizes):
+        if warm.hops != chosen.hops and prefers_warm_route(directory, warm.hops, chosen.hops, work, running):
             return self._if_usable(spec, warm.hops) or chosen
         return chosen
 
     def _with_space(
-        self, spec: ModelSpec, request: GenerationRequest, space: KvSpace, fastest: PlannedRoute, now: float
+        self, spec: ModelSpec, work: RequestShape, space: KvSpace, fastest: PlannedRoute, now: float
     ) -> PlannedRoute:
         """Return the ``fastest`` route, or a moderately slower one that leaves more KV cache memory to other chats."""
         directory = space.directory
         if space.is_wasted_by(fastest.hops):
-            fastest = self._planner.choose(directory, spec.digest, spec.num_layers, now=now)
+            fastest = self._planner.choose(
+                directory, spec.digest, spec.num_layers, work=replace(work, may_split=False), now=now
+            )
         if space.holds(fastest.hops):
             return fastest
         arith = directory.members[fastest.hops[0].node_id].advert.offer.arith
@@ -170,8 +178,9 @@ class RouteChooser:
         # Nodes that have not reported their KV usage are avoided too.
         avoid = space.full_nodes() | unwell | (directory.members.keys() - space.loads.keys())
         free = self._planner.replace(directory, spec.digest, spec.whole, avoid=avoid, arith=arith, now=now)
-        work = len(request.prompt), request.max_tokens, self._planner.running
-        if free and expected_s(directory, free, *work) <= _MAX_SLOWDOWN * expected_s(directory, fastest.hops, *work):
+        running = self._planner.running
+        limit_s = _MAX_SLOWDOWN * loaded_cost(directory, fastest.hops, work, running).request_s(work)
+        if free and loaded_cost(directory, free, work, running).request_s(work) <= limit_s:
             return self._if_usable(spec, free) or fastest
         return fastest
 
@@ -189,22 +198,18 @@ class RouteChooser:
                 return None
         return PlannedRoute(begun, "exploit", label(directory, spec.digest, begun), spec.digest)
 
-    def _shape(self, spec: ModelSpec, request: GenerationRequest, cached: int) -> RequestShape | None:
-        """Return the request's sizes, which the planner needs to divide its layers among several replicas.
-
-        Returns None if the request cannot be divided in that way.
-        """
+    def _shape(self, spec: ModelSpec, request: GenerationRequest, cached: int) -> RequestShape:
         local = self._served.local
-        if local is None or request.pictures or not request.sticky:
-            return None
         return RequestShape(
             prompt_len=len(request.prompt) + len(request.forced),
             max_tokens=request.max_tokens - len(request.forced),
             chunk_rows=chunk_rows_of(spec.dtype),
-            stride=local.stride,
+            stride=local.stride if local else 1,
             head_layers=head_layers(spec),
+            row_bytes=activation_bytes(spec),
             draft_estimate=self._drafting() if request.drafts else DraftEstimate(),
             cached=cached,
+            may_split=local is not None and request.sticky and not request.pictures,
         )
 
     def _with_required_features(

@@ -76,7 +76,7 @@ from meshd.chain.recovery import ReplacementPolicy, Replicas, Rerouted, Swap, ch
 from meshd.chain.request import GenerationRequest, HopReport, Recovery
 from meshd.chain.reuse.prefix_lookup import PrefixLookup
 from meshd.chain.routing.black_holes import black_hole_among
-from meshd.chain.routing.splits import Pace
+from meshd.chain.routing.cost import Pace
 from meshd.chain.steps import WINDOW_ROWS, Attempt, StepBuilder, scored_rows
 from meshd.errors import GrammarFailed, MeshdError
 from meshd.inference.engine import Choice, is_repeatable

@@ -13,7 +13,7 @@ from typing import Final
 
 from meshd.chain.messages import Trace
 from meshd.chain.request import HopReport
-from meshd.chain.routing.splits import Pace
+from meshd.chain.routing.cost import Pace
 from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 

@@ -6,6 +6,7 @@ Time is an argument, and randomness is seeded at construction.
 A candidate is *clean* when no hop is suspect, jammed or penalised.
 
 1. If there are clean candidates, one is sampled. They may include a split over idle nodes (`splits.py`).
+   In an idle room there is no load to spread, so only the fastest take part.
 2. Otherwise ``greedy-fallback`` prefers the fewest possibly failed hops, then the fewest jammed, then the longest hops.
 3. Layers without a live, verified replica run on spares, also as ``greedy-fallback``.
 4. A request is refused only when some layer has no spare either.
@@ -18,23 +19,25 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from random import Random
 from typing import Any, Final
 
-from meshd.chain.routing.candidates import (
-    SLOW_PENALTY,
-    UNREACHABLE_PENALTY,
-    Holder,
-    cover,
-    layer_ms,
-    routes,
-    tokens_per_s,
+from meshd.chain.routing.candidates import SLOW_PENALTY, UNREACHABLE_PENALTY, Holder, cover, routes
+from meshd.chain.routing.cost import (
+    ADVERTISED_TOLERANCE,
+    MIN_RELATIVE_SPEED,
+    Pace,
+    RequestShape,
+    loaded_cost,
+    route_cost,
+    wire_s,
 )
 from meshd.chain.routing.crossings import routes_by_site, worth_crossing
 from meshd.chain.routing.peer_stats import PeerRouteStats, RouteSample, report_of
 from meshd.chain.routing.planner import PlannedRoute
 from meshd.chain.routing.policy import Candidate, RoundRobin, RouteDistribution, route_distribution
-from meshd.chain.routing.splits import Pace, Paces, RequestShape, Split, best_split, can_split, sharded_split
+from meshd.chain.routing.splits import Paces, Split, best_split, can_split, sharded_split
 from meshd.chain.routing.stats import ArmStats, Topology
 from meshd.directory import Directory, Member
 from meshd.errors import BadRoute, StageUnavailable
@@ -204,6 +207,10 @@ _IDLE_ALPHA: Final = 16.0
 # A route that divides the layers among several replicas is tried until its decayed sample count reaches this value. One
 # sample is not enough, since the draft model starts cold and texts vary.
 _SPLIT_TRIALS: Final = 4.5
+# A prompt with at least this many uncached tokens may be prefilled on all idle nodes, even in a busy room.
+_LONG_PROMPT_TOKENS: Final = 1024
+# Routes count as equally fast if a request's times on them differ by less than this, which is mostly jitter.
+_NEGLIGIBLE_S: Final = 0.1
 # A route's estimated speed is multiplied by this factor for each unhealthy node on it. Such a route stays in the
 # routing table, but rarely ranks first.
 _UNHEALTHY_HOP_FACTOR: Final = 0.1
@@ -221,6 +228,7 @@ class _ModelRouting:
     turns: RoundRobin = field(default_factory=RoundRobin)
     # This is the most recent promising route that divides the layers among several replicas.
     split: Split | None = None
+    work: RequestShape | None = None  # Routes are compared for this request, which is the latest.
 
 
 class BanditPlanner:
@@ -281,6 +289,7 @@ class BanditPlanner:
         if pinned:
             hops = pinned_route(directory, digest, num_layers, pinned)
             return self._planned(directory, digest, hops, "pinned")
+        self._routing_of(digest).work = work
         holders = self._holders(directory, digest, num_layers, now)
         spares = self._spares(directory, digest, holders, LayerRange(0, num_layers), now)
         gaps = missing((h.layers for h in (*holders, *spares)), LayerRange(0, num_layers))
@@ -289,9 +298,16 @@ class BanditPlanner:
         candidates = [] if spares else self._clean(directory, digest, num_layers, holders, now)
         if not candidates:
             return self._planned(
-                directory, digest, self._fallback(holders + spares, num_layers, self._rng, now), "greedy-fallback"
+                directory,
+                digest,
+                self._fallback(directory, digest, holders + spares, num_layers, self._rng, now=now),
+                "greedy-fallback",
             )
-        if work and (together := self._on_idle_nodes(directory, digest, holders, candidates, work, now=now)):
+        if (
+            work
+            and work.may_split
+            and (together := self._on_idle_nodes(directory, digest, holders, candidates, work, now=now))
+        ):
             return self._planned(directory, digest, *together)
         self.peer_stats.spend(arm_key(digest, each.hops) for each in candidates if each.arm.reporters)
         draw = self._draw(candidates)
@@ -324,7 +340,7 @@ class BanditPlanner:
 
         def cost(holder: Holder, hop: Hop) -> tuple[float, ...]:
             foreign = bool(arith) and holder.arith != arith
-            return _after_losses(holder, lost), float(foreign), holder.far_ms, 1.0, self._slowness(holder, hop)
+            return _after_losses(holder, lost), float(foreign), holder.far_ms, 1.0, self._hop_s(directory, digest, hop)
 
         return cover(holders, layers, self._rng, cost)
 
@@ -437,7 +453,7 @@ class BanditPlanner:
                 layers=m.advert.offer.layers,
                 generation=m.advert.offer.generation,
                 arith=m.advert.offer.arith,
-                layer_ms=layer_ms(m, self._outstanding.get(m.node_id, 0), own=m.node_id == directory.self_id),
+                layer_ms=1000 * self._pace(directory, m).token_s,
                 doubt=_health_penalty(m, m.node_id in penalised),
                 far_ms=m.far_ms,
             )
@@ -459,8 +475,30 @@ class BanditPlanner:
             model.searched, model.found = facts, routes_by_site(directory, clean, num_layers, self._rng)
             model.begun.clear()
         unpunished = [route for route in model.found if not self._crosses_penalty(directory.self_id, route, now)]
-        useful = worth_crossing(directory, unpunished, clean, self._outstanding)
-        return self._scored(directory, digest, useful, clean, now)
+        useful = worth_crossing(directory, unpunished, model.work or RequestShape(), self._outstanding)
+        candidates = self._scored(directory, digest, useful, clean, now)
+        if model.work and len(candidates) > 1 and self._is_quiet(directory):
+            return self._fastest(directory, digest, candidates, model.work, now)
+        return candidates
+
+    def _fastest(
+        self, directory: Directory, digest: str, candidates: Sequence[Candidate], work: RequestShape, now: float
+    ) -> list[Candidate]:
+        """Return the candidates that may be about the fastest for a request in an idle room.
+
+        An unmeasured route is worth exploring if its estimate is about the best, or far better than every measurement.
+        """
+        epoch = self._routing_of(digest).topology.epoch
+        estimated_s = {each.hops: work.response_tokens / each.prior_tps for each in candidates}
+        measured_s = {}
+        for each in candidates:
+            arm = self._decoding.view(_node_set_key(digest, each.hops), epoch=epoch, now=now)
+            if arm.status == "proven" and arm.tps:
+                prefill_s = route_cost(directory, each.hops, work).prefill_s(work)
+                measured_s[each.hops] = (prefill_s + work.response_tokens / arm.tps) / each.arm.success
+        cautious_s = {hops: ADVERTISED_TOLERANCE * seconds for hops, seconds in estimated_s.items()} | measured_s
+        fastest = _near_best(cautious_s) | (_near_best(estimated_s) - measured_s.keys())
+        return [each for each in candidates if each.hops in fastest]
 
     def _scored(
         self, directory: Directory, digest: str, found: Iterable[Route], holders: Iterable[Holder], now: float
@@ -468,15 +506,15 @@ class BanditPlanner:
         by_id = {h.node_id: h for h in holders}
         model = self._routing_of(digest)
         epoch = model.topology.epoch
+        work = model.work or RequestShape()
         scored: list[Candidate] = []
         for route in found:
             key = arm_key(digest, route)
             arm = self.peer_stats.view(key, self._stats.view(key, epoch=epoch, now=now), now)
-            slowest = min(tokens_per_s(by_id[hop.node_id].layer_ms, len(hop.layers)) for hop in route)
+            request_s = route_cost(directory, route, work, partial(self._pace, directory)).request_s(work)
             doubts = sum(by_id[hop.node_id].doubtful for hop in route)
             running = [self._outstanding.get(hop.node_id, 0) for hop in route]
-            crossing_s = directory.crossing_ms(hop.node_id for hop in route) / 1000
-            prior_tps = slowest / (1 + slowest * crossing_s) * arm.success * _UNHEALTHY_HOP_FACTOR**doubts
+            prior_tps = work.response_tokens / request_s * arm.success * _UNHEALTHY_HOP_FACTOR**doubts
             scored.append(Candidate(route, prior_tps, arm, max(running), sum(running), model.begun[route]))
         scored.sort(key=lambda candidate: -candidate.prior)
         return scored[:MAX_CANDIDATES]
@@ -496,8 +534,9 @@ class BanditPlanner:
         Returns the route and its selection mode, or None if the normal route selection should be used.
         """
         model = self._routing_of(digest)
-        is_quiet = not (self._outstanding or any(each.health.in_flight for each in directory.peers if each.routable))
-        if not (is_quiet or work.is_long):
+        is_quiet = self._is_quiet(directory)
+        is_long = work.prompt_len - work.cached >= _LONG_PROMPT_TOKENS
+        if not (is_quiet or is_long):
             return None
         clean = {holder.node_id for holder in holders if not holder.doubtful}
         free = clean if is_quiet else clean - self._busy_nodes(directory, model.split, work)
@@ -506,8 +545,8 @@ class BanditPlanner:
         idle = [directory.members[node] for node in sorted(free) if directory.site_of(node) == site]
         team = list(filter(can_split, idle))
         paces = model.paces.known(now)
-        split = best_split(team, work, paces, model.split.hops if model.split else ())
-        if work.is_long and len(team) < len(idle):
+        split = best_split(directory, team, work, paces, model.split.hops if model.split else ())
+        if is_long and len(team) < len(idle):
             split = sharded_split(directory, idle, split.hops if split else lanes[0].hops, work, paces) or split
         if split and self._crosses_penalty(directory.self_id, split.hops, now):
             split = None
@@ -547,14 +586,9 @@ class BanditPlanner:
     def _split_candidate(
         self, directory: Directory, digest: str, split: Split, holders: Sequence[Holder], now: float
     ) -> Candidate:
-        """Build the `Candidate` for a route that divides the layers among several replicas.
-
-        Its prior speed is the speed of its first node working alone, multiplied by the expected speedup.
-        """
+        """Build the `Candidate` for a route that divides the layers among several replicas."""
         (candidate,) = self._scored(directory, digest, [split.hops], holders, now)
-        first = next(holder for holder in holders if holder.node_id == split.hops[0].node_id)
-        alone_tps = tokens_per_s(first.layer_ms, len(first.layers))
-        return replace(candidate, prior_tps=alone_tps * split.gain * candidate.arm.success)
+        return replace(candidate, prior_tps=split.tokens_per_s * candidate.arm.success)
 
     def _draw(self, candidates: list[Candidate]) -> RouteDistribution:
         return route_distribution(candidates, explore_share=self._explore_share, alpha=self._alpha)
@@ -563,18 +597,32 @@ class BanditPlanner:
         senders = (entry, *(hop.node_id for hop in route))
         return any(self._penalties.pair(sender, hop.node_id, now) for sender, hop in zip(senders, route, strict=False))
 
-    def _fallback(self, holders: list[Holder], num_layers: int, rng: Random, now: float) -> Route:
+    def _fallback(
+        self, directory: Directory, digest: str, holders: list[Holder], num_layers: int, rng: Random, *, now: float
+    ) -> Route:
         lost = self._penalties.touched(now)
 
         def cost(holder: Holder, hop: Hop) -> tuple[float, ...]:
-            return _after_losses(holder, lost), holder.far_ms, 1.0, self._slowness(holder, hop)
+            return _after_losses(holder, lost), holder.far_ms, 1.0, self._hop_s(directory, digest, hop)
 
         found = cover(holders, LayerRange(0, num_layers), rng, cost)
         assert found is not None, "holders without a gap always make a route"  # noqa: S101 - the callers check for gaps
         return found
 
-    def _slowness(self, holder: Holder, hop: Hop) -> float:
-        return (1 + self._outstanding.get(holder.node_id, 0)) / tokens_per_s(holder.layer_ms, len(hop.layers))
+    def _hop_s(self, directory: Directory, digest: str, hop: Hop) -> float:
+        """Return a stage's time per token. Its neighbours are not known yet, so this node stands in for them."""
+        work = self._routing_of(digest).work or RequestShape()
+        link_s = wire_s(directory, (Hop(directory.self_id, hop.layers), hop), work.row_bytes)
+        return link_s + loaded_cost(directory, (hop,), RequestShape(), self._outstanding).pass_s()
+
+    def _pace(self, directory: Directory, member: Member) -> Pace:
+        """Return a member's pace under the load from other entry nodes. `Candidate` accounts for this node's own."""
+        queued = max(0, member.health.queue_depth - self._outstanding.get(member.node_id, 0))
+        coordinated = 0 if member.node_id == directory.self_id else member.health.in_flight
+        return Pace.expected(member, queued + coordinated)
+
+    def _is_quiet(self, directory: Directory) -> bool:
+        return not (self._outstanding or any(each.health.in_flight for each in directory.peers if each.accepts_work))
 
     def _planned(self, directory: Directory, digest: str, hops: Route, mode: str) -> PlannedRoute:
         return PlannedRoute(hops, mode, label(directory, digest, hops), digest)
@@ -591,8 +639,8 @@ class BanditPlanner:
     ) -> tuple[list[Candidate], list[float]]:
         """Return the routing table's candidates, and each one's probability of getting the next request.
 
-        Two kinds of route are listed last, with probability 0: the latest one that divided the layers among replicas,
-        and those with unhealthy nodes.
+        Some routes are listed last, with probability 0: the latest one that divided the layers among replicas, those
+        with unhealthy nodes, and in an idle room the slower ones.
         """
         holders = self._holders(directory, digest, num_layers, now)
         if missing((h.layers for h in holders), LayerRange(0, num_layers)):
@@ -607,12 +655,18 @@ class BanditPlanner:
             # Use a separate generator, so that reading the table does not affect a seeded planner's next choice.
             others = routes(holders, num_layers, Random(0))  # noqa: S311 - this only breaks ties
             if not shown:
-                fallback = self._fallback(holders, num_layers, Random(0), now)  # noqa: S311 - this only breaks ties
+                fallback = self._fallback(directory, digest, holders, num_layers, Random(0), now=now)  # noqa: S311 - this only breaks ties
                 shown = self._scored(directory, digest, [fallback], holders, now)
                 taken = {fallback}
             shown += self._scored(directory, digest, [route for route in others if route not in taken], holders, now)
         shown = shown[:MAX_CANDIDATES]
         return shown, shares + [0.0] * (len(shown) - len(shares))
+
+
+def _near_best(times_s: Mapping[Route, float]) -> set[Route]:
+    best_s = min(times_s.values())
+    limit_s = max(best_s / MIN_RELATIVE_SPEED, best_s + _NEGLIGIBLE_S)
+    return {hops for hops, seconds in times_s.items() if seconds <= limit_s}
 
 
 def _unavailable(directory: Directory, digest: str, gaps: list[LayerRange]) -> StageUnavailable:

@@ -1,4 +1,4 @@
-"""Searches for routes through the whole model or through a failed stage's layers, and estimates their speed.
+"""Searches for routes through the whole model or through a failed stage's layers.
 
 Randomness is passed in and only breaks ties, so that entry nodes do not all pick the same replica.
 
@@ -10,13 +10,11 @@ many different nodes as possible.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import Random
 from typing import Final
 
-from meshd.directory import Member
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 # The search lists all possible routes if there are at most this many, and otherwise returns a sample.
@@ -168,7 +166,7 @@ class _Graph:
                 (
                     start,
                     [
-                        (h, end, tokens_per_s(h.layer_ms, end - start))
+                        (h, end, 1 / (h.layer_ms * (end - start)))
                         for h in self.at[start]
                         if self._ways[end := self.end_of(h)]
                     ],
@@ -194,9 +192,7 @@ def _ordered(found: list[Route], layer_ms: dict[NodeId, float]) -> list[Route]:
     ordered: list[Route] = []
 
     def value(route: Route) -> tuple[float, int]:
-        speeds = (
-            tokens_per_s(layer_ms[hop.node_id], len(hop.layers)) / (1 + uses.get(hop.node_id, 0)) for hop in route
-        )
+        speeds = (1 / (layer_ms[hop.node_id] * len(hop.layers) * (1 + uses.get(hop.node_id, 0))) for hop in route)
         return min(speeds), -len(route)
 
     while found:
@@ -206,41 +202,3 @@ def _ordered(found: list[Route], layer_ms: dict[NodeId, float]) -> list[Route]:
         for hop in best:
             uses[hop.node_id] = uses.get(hop.node_id, 0) + 1
     return ordered
-
-
-# --- prior speeds -----------------------------------------------------------------------------------------------------
-# An unmeasured hop's speed is estimated from the member's advertised ``layer_ms_1``, its load, and its ratio of
-# measured to advertised speed. A route's prior is that of its slowest hop, the bottleneck under load. Missing or
-# invalid values count as `UNKNOWN_LAYER_MS`.
-
-# This decode time per layer is assumed for a node that advertises no valid speed. It is typical of a slow laptop.
-UNKNOWN_LAYER_MS: Final = 5.0
-_MIN_LAYER_MS: Final = 1e-4
-# The ratio of measured to advertised speed is clamped to this range, to limit the effect of outliers.
-_SPEED_RATIO_BOUNDS: Final = (0.01, 4.0)
-
-
-def layer_ms(member: Member, own_outstanding: int = 0, *, own: bool = False) -> float:
-    """Return a member's decode time per layer in milliseconds, including the load from other entry nodes.
-
-    This entry node's ``own_outstanding`` requests are subtracted from the member's queue, because they are accounted
-    for elsewhere. If the member is this node (``own``), its in-flight count is ignored for the same reason.
-    """
-    others = max(0, member.health.queue_depth - own_outstanding) + (0 if own else member.health.in_flight)
-    return idle_layer_ms(member) * (1 + others)
-
-
-def idle_layer_ms(member: Member) -> float:
-    """Return a member's decode time per layer and token, in milliseconds, when it has no other work."""
-    claimed = member.advert.capability.layer_ms_1
-    unknown = not math.isfinite(claimed) or claimed <= 0.0
-    base = UNKNOWN_LAYER_MS if unknown else max(claimed, _MIN_LAYER_MS)
-    ratio = member.claim_ratio
-    if ratio is not None and math.isfinite(ratio) and ratio > 0.0:
-        base /= min(max(ratio, _SPEED_RATIO_BOUNDS[0]), _SPEED_RATIO_BOUNDS[1])
-    return base
-
-
-def tokens_per_s(ms_per_layer: float, layers: int) -> float:
-    """Return the tokens per second that a hop of ``layers`` layers delivers alone."""
-    return 1000.0 / (max(ms_per_layer, _MIN_LAYER_MS) * max(layers, 1))

@@ -11,6 +11,7 @@ from random import Random
 from typing import Final
 
 from meshd.chain.routing.candidates import Holder, cover, routes
+from meshd.chain.routing.cost import RequestShape, loaded_cost
 from meshd.directory import Directory
 from meshd.vocabulary import LayerRange, NodeId, Route
 
@@ -39,21 +40,20 @@ def routes_by_site(directory: Directory, holders: Sequence[Holder], num_layers: 
 
 
 def worth_crossing(
-    directory: Directory, found: Sequence[Route], holders: Sequence[Holder], running: Mapping[NodeId, int]
+    directory: Directory, found: Sequence[Route], work: RequestShape, running: Mapping[NodeId, int]
 ) -> Sequence[Route]:
     """Return the routes that are faster than every route with clearly lower cross-site latency.
 
     Speeds are estimated from advertised values and the ``running`` requests.
     """
-    if not any(holder.far_ms for holder in holders):
+    if not any(member.far_ms for member in directory.members.values()):
         return found
-    layer_ms = {holder.node_id: holder.layer_ms * (1 + running.get(holder.node_id, 0)) for holder in holders}
     times = []
     for route in found:
         crossing_ms = directory.crossing_ms(hop.node_id for hop in route)
-        times.append((crossing_ms, crossing_ms + sum(layer_ms[hop.node_id] * len(hop.layers) for hop in route)))
+        times.append((crossing_ms, loaded_cost(directory, route, work, running).request_s(work)))
     return [
         route
-        for route, (crossing_ms, token_ms) in zip(found, times, strict=True)
-        if not any(other[0] < _LOWER_LATENCY_RATIO * crossing_ms and other[1] <= token_ms for other in times)
+        for route, (crossing_ms, request_s) in zip(found, times, strict=True)
+        if not any(other[0] < _LOWER_LATENCY_RATIO * crossing_ms and other[1] <= request_s for other in times)
     ]

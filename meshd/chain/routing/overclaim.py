@@ -30,12 +30,18 @@ Run = tuple[int, int]
 _MIN_RATIO: Final = 0.01
 
 
+def delivered_share(member: Member) -> float:
+    """Return the fraction of its advertised speed that a flagged member delivers, and 1 for any other member."""
+    ratio = member.claim_ratio
+    return 1.0 if ratio is None or ratio >= OVERCLAIM else max(ratio, _MIN_RATIO)
+
+
 def as_delivered(member: Member) -> Advert:
     """Return the member's advertisement, with the measured speed substituted if it overstates its speed."""
-    ratio, capability = member.claim_ratio, member.advert.capability
-    if ratio is None or ratio >= OVERCLAIM or not capability.layer_ms_1 > 0.0:
+    ratio = delivered_share(member)
+    capability = member.advert.capability
+    if ratio >= OVERCLAIM or not capability.layer_ms_1 > 0.0:
         return member.advert
-    ratio = max(ratio, _MIN_RATIO)
     slower = replace(
         capability,
         layer_ms_1=capability.layer_ms_1 / ratio,

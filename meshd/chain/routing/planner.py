@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from meshd.chain.routing.splits import Pace, RequestShape
+from meshd.chain.routing.cost import Pace, RequestShape
 from meshd.directory import Directory
 from meshd.vocabulary import LayerRange, NodeId, Route
 

@@ -11,7 +11,7 @@ and `RouteDistribution.pick` samples one:
 A route is first excluded if an equally fast one is less loaded (`_least_running`). Short responses yield no
 measurement, and a route that is never measured must not get every request. Equal idle routes take turns.
 
-A candidate's speed is divided among its outstanding requests, and a busy route is excluded while another would be
+A candidate's speed is lowered by its outstanding requests, and a busy route is excluded while another would be
 faster, because sampling by speed alone leaves two equal replicas idle a third of the time. If every measured route is
 busy, an idle unmeasured one with as good a prior is explored immediately.
 """
@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final
 
+from meshd.chain.routing.cost import load_factor
 from meshd.chain.routing.stats import ArmView
 from meshd.vocabulary import Route
 
@@ -49,13 +50,13 @@ class Candidate:
 
     @property
     def prior(self) -> float:
-        """The route's advertised speed in tokens per second, divided among its running requests and one new request."""
-        return self.prior_tps / (1 + self.outstanding)
+        """The route's estimated speed in tokens per second, adjusted for load."""
+        return self.prior_tps / load_factor(self.outstanding)
 
     @property
     def speed(self) -> float:
         """The measured speed, adjusted for failures and load."""
-        return (self.arm.tps or 0.0) * self.arm.success / (1 + self.outstanding)
+        return (self.arm.tps or 0.0) * self.arm.success / load_factor(self.outstanding)
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,78 +8,35 @@ together. This module is pure, and times are in seconds.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Final
 
-from meshd.chain.routing.candidates import idle_layer_ms
-from meshd.chain.routing.speedup import HOP_OVERHEAD_S, MAX_STAGES, token_s
+from meshd.chain.routing.cost import ADVERTISED_TOLERANCE, MIN_RELATIVE_SPEED, Pace, RequestShape, RouteCost, route_cost
+from meshd.chain.routing.cost import head_layers as head_layers  # noqa: PLC0414 - entry.py imports it from here
+from meshd.chain.routing.draft_plan import speculative_token_s
 from meshd.directory import Directory, Member
-from meshd.vocabulary import Hop, LayerRange, ModelSpec, NodeId, Route, Stride, boundaries_of
+from meshd.vocabulary import Hop, LayerRange, NodeId, Route, Stride, boundaries_of
 
-# Estimates of a request's cost assume a response of this many tokens, unless ``max_tokens`` is lower.
-TYPICAL_RESPONSE_TOKENS: Final = 128
+# Replicas of a whole model divide one request into at most this many pipeline stages.
+MAX_STAGES: Final = 8
 # A request's layers are divided among replicas only if the expected speedup is at least this factor, because advertised
 # speeds are rough.
 MIN_SPEEDUP: Final = 1.1
 # Dividing a request among replicas must also save at least this many seconds.
 MIN_SAVING_S: Final = 0.25
-# The check for free KV memory assumes a response of at most this many tokens.
+# A split must have the KV memory and the speed for a response of this many tokens.
 _LONG_RESPONSE_TOKENS: Final = 1024
-# A prompt with at least this many uncached tokens may be prefilled on all idle nodes, even in a busy room.
-_LONG_PROMPT_TOKENS: Final = 1024
 # The shard boundaries are moved only for at least this speedup, because cached KV state is stored per layer range.
 _MIN_REPARTITION_SPEEDUP: Final = 1.03
 # This is the weight of a new sample in the moving average of a node's time per layer.
 _EWMA_WEIGHT: Final = 0.5
 # Measured speeds within this factor are treated as equal, because identical devices vary by that much.
 _MEASURED_TOLERANCE: Final = 1.2
-# Advertised speeds within this factor are treated as equal, because they come from a benchmark of only a few
-# milliseconds.
-_ADVERTISED_TOLERANCE: Final = 1.5
 # If two nodes decode equally fast, their advertised prefill speeds are treated as equal within this wider factor.
 _ADVERTISED_PREFILL_TOLERANCE: Final = 2.0
 _MTP_DRAFTS_PER_STEP: Final = 2  # An MTP head typically drafts this many tokens per step in flight.
-
-HeadGain = Callable[[Sequence[float], float, float, float], float]
-"""A function that estimates an MTP head's speedup from stage times, link time, acceptance rate and draft time."""
-
-
-@dataclass(frozen=True, slots=True)
-class DraftEstimate:
-    """The draft model's acceptance rate, its seconds per draft token, and the ``nodes`` that can run it.
-
-    If ``head_gain`` is set, the model's MTP head drafts instead, on the last stage.
-    """
-
-    chance: float = 0.0
-    guess_s: float = 0.0
-    nodes: tuple[NodeId, ...] = ()  # The preferred node comes first.
-    head_gain: HeadGain | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class RequestShape:
-    """The sizes of a request that are needed to divide its layers among several replicas.
-
-    The prompt has ``prompt_len`` tokens, and is prefilled in chunks of ``chunk_rows`` tokens. ``stride`` gives the
-    allowed shard boundaries, and the output head costs as much per token as ``head_layers`` layers.
-    """
-
-    prompt_len: int
-    max_tokens: int
-    chunk_rows: int
-    stride: Stride = 1
-    head_layers: float = 0.0
-    draft_estimate: DraftEstimate = DraftEstimate()  # The default is immutable, so it can be shared.
-    cached: int = 0  # This is the number of prompt tokens that are already cached in the room.
-
-    @property
-    def is_long(self) -> bool:
-        """Whether the prefill is long enough to use every idle node, even if the room is busy or the model is sharded."""
-        return self.prompt_len - self.cached >= _LONG_PROMPT_TOKENS
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,14 +51,7 @@ class Split:
     gain: float
     for_prompt: bool
     prompt_len: int
-
-
-@dataclass(frozen=True, slots=True)
-class Pace:
-    """A node's seconds per layer for one prefill token and for one decode token, or 0 where unknown."""
-
-    row_s: float = 0.0
-    token_s: float = 0.0
+    tokens_per_s: float
 
 
 class Paces:
@@ -142,9 +92,9 @@ class _Replica:
 
         If only one speed was measured, the other is derived from it using the ratio of the advertised speeds.
         """
-        claim = member.advert.capability
-        rows_a_token = 64 * claim.layer_ms_1 / (claim.layer_ms_64 or claim.layer_ms_1)
-        each_s = measured.token_s or measured.row_s * rows_a_token or idle_layer_ms(member) / 1000
+        claim = Pace.expected(member)
+        rows_a_token = claim.token_s / claim.row_s
+        each_s = measured.token_s or measured.row_s * rows_a_token or claim.token_s
         return cls(member, Pace(measured.row_s or each_s / rows_a_token, each_s), has_read=bool(measured.row_s))
 
     def beside(self, fastest: _Replica) -> _Replica:
@@ -152,11 +102,16 @@ class _Replica:
 
         This stops measurement noise from moving the shard boundaries.
         """
-        decodes_alike = _snapped(self.pace.token_s, fastest.pace.token_s, _ADVERTISED_TOLERANCE) == fastest.pace.token_s
-        claims_alike = _ADVERTISED_PREFILL_TOLERANCE if decodes_alike else _ADVERTISED_TOLERANCE
+        decodes_alike = _snapped(self.pace.token_s, fastest.pace.token_s, ADVERTISED_TOLERANCE) == fastest.pace.token_s
+        claims_alike = _ADVERTISED_PREFILL_TOLERANCE if decodes_alike else ADVERTISED_TOLERANCE
         row_s = _snapped(self.pace.row_s, fastest.pace.row_s, _MEASURED_TOLERANCE if self.has_read else claims_alike)
         each_s = _snapped(self.pace.token_s, fastest.pace.token_s, _MEASURED_TOLERANCE)
         return _Replica(self.member, Pace(row_s, each_s), self.has_read)
+
+    @property
+    def alone(self) -> Route:
+        """The route on which this replica computes all layers."""
+        return (self.hop(LayerRange(0, self.member.advert.offer.num_layers)),)
 
     def hop(self, layers: LayerRange) -> Hop:
         return Hop(self.member.node_id, layers, self.member.advert.offer.generation)
@@ -164,11 +119,6 @@ class _Replica:
 
 def _snapped(value: float, to: float, within: float) -> float:
     return to if 1 / within < value / to < within else value
-
-
-def head_layers(spec: ModelSpec) -> float:
-    """Return the size of the model's output head as a multiple of the size of one layer."""
-    return spec.head_bytes / max(1, spec.layer_bytes[-1])
 
 
 def serves_parts(member: Member) -> bool:
@@ -183,7 +133,11 @@ def can_split(member: Member) -> bool:
 
 
 def best_split(
-    members: Sequence[Member], work: RequestShape, paces: Mapping[NodeId, Pace] | None = None, last: Route = ()
+    directory: Directory,
+    members: Sequence[Member],
+    work: RequestShape,
+    paces: Mapping[NodeId, Pace] | None = None,
+    last: Route = (),
 ) -> Split | None:
     """Return the fastest way to divide a request's layers among ``members``, or None if none gains enough.
 
@@ -192,19 +146,19 @@ def best_split(
     """
     team = [_Replica.of(member, (paces or {}).get(member.node_id, Pace())) for member in members]
     # Rank the nodes without speculative decoding, because that estimate is cheaper to compute.
-    plain = replace(work, draft_estimate=DraftEstimate())
-    team.sort(key=lambda each: (sum(_alone(each, plain)), each.member.node_id))
+    team.sort(key=lambda each: (_cost(directory, [each], each.alone, work).request_s(work), each.member.node_id))
     team = [
         each.beside(team[0]) for each in team if each.member.advert.offer.arith == team[0].member.advert.offer.arith
     ]
     if len(team) < 2:
         return None
-    by_node, alone = {each.member.node_id: each for each in team}, _alone(team[0], work)
+    by_node = {each.member.node_id: each for each in team}
+    alone = _times(directory, team[:1], team[0].alone, work)
     routes = [hops for count in range(2, min(len(team), MAX_STAGES) + 1) for hops in _even_routes(team[:count], work)]
     if last and all(hop.node_id in by_node and by_node[hop.node_id].hop(hop.layers) == hop for hop in last):
         routes.append(last)
     times = {
-        hops: _times([by_node[hop.node_id] for hop in hops], hops, work)
+        hops: _times(directory, [by_node[hop.node_id] for hop in hops], hops, work)
         for hops in routes
         if _fits([by_node[hop.node_id].member for hop in hops], work.prompt_len, work.max_tokens)
     }
@@ -240,7 +194,7 @@ def sharded_split(
     hops = _partition_within_ranges(team, usual[-1].layers.end, work.stride)
     if not hops or not _fits([replicas[hop.node_id].member for hop in hops], work.prompt_len, work.max_tokens):
         return None
-    new, old = (_times([replicas[hop.node_id] for hop in route], route, work) for route in (hops, usual))
+    new, old = (_times(directory, [replicas[hop.node_id] for hop in route], route, work) for route in (hops, usual))
     split = _if_faster(hops, new, old, work)
     return split if split and split.for_prompt else None
 
@@ -269,8 +223,12 @@ def _if_faster(hops: Route, new: tuple[float, float], old: tuple[float, float], 
     """
     if sum(old) < max(MIN_SPEEDUP * sum(new), sum(new) + MIN_SAVING_S):
         return None
+    # The response may be much longer than assumed, and slower decoding must not undo the gain then.
+    longer = min(work.max_tokens, _LONG_RESPONSE_TOKENS) / work.response_tokens
+    if old[0] + longer * old[1] < MIN_RELATIVE_SPEED * (new[0] + longer * new[1]):
+        return None
     for_prompt = old[0] - new[0] > old[1] - new[1]
-    return Split(hops, sum(old) / sum(new), for_prompt, work.prompt_len)
+    return Split(hops, sum(old) / sum(new), for_prompt, work.prompt_len, work.response_tokens / sum(new))
 
 
 def _even_routes(team: Sequence[_Replica], work: RequestShape) -> list[Route]:
@@ -308,7 +266,7 @@ def _partition(team: Sequence[_Replica], layer_s: Sequence[float], more_s: Seque
 
 def _stage_draft_times_s(team: Sequence[_Replica], work: RequestShape) -> list[float]:
     """Return the seconds that each stage spends on a draft token; all 0 if a node outside the route can draft."""
-    if work.draft_estimate.head_gain:
+    if work.draft_estimate.is_head:
         return [*[0.0] * (len(team) - 1), _MTP_DRAFTS_PER_STEP * _head_draft_s(team[-1], work)]
     drafter = _drafter_of(team, work)
     return [work.draft_estimate.guess_s * (each.member.node_id == drafter) for each in team]
@@ -349,24 +307,16 @@ def _fits(team: Sequence[Member], prompt_len: int, max_tokens: int) -> bool:
     return all(offer.split_tokens >= (2 if offer.merges_hops else max(2, len(team))) * tokens for offer in offers)
 
 
-def _alone(replica: _Replica, work: RequestShape) -> tuple[float, float]:
-    return _times([replica], (replica.hop(LayerRange(0, replica.member.advert.offer.num_layers)),), work)
+def _cost(directory: Directory, team: Sequence[_Replica], hops: Route, work: RequestShape) -> RouteCost:
+    paces = {each.member.node_id: each.pace for each in team}
+    return route_cost(directory, hops, work, lambda member: paces[member.node_id])
 
 
-def _times(team: Sequence[_Replica], hops: Route, work: RequestShape) -> tuple[float, float]:
+def _times(directory: Directory, team: Sequence[_Replica], hops: Route, work: RequestShape) -> tuple[float, float]:
     """Return the estimated seconds of prefill and of decoding for a request on ``hops``."""
-    stages = list(zip(team, hops, strict=True))
-    links_s = sum(HOP_OVERHEAD_S + (each.member.rtt_ms or 0.0) / 2000 for each in team)
-    chunks = max(1, math.ceil(work.prompt_len / work.chunk_rows))
-    chunk_s = [each.pace.row_s * len(hop.layers) * work.prompt_len / chunks for each, hop in stages]
-    step_s = [each.pace.token_s * len(hop.layers) for each, hop in stages]
-    step_s[-1] += team[-1].pace.token_s * work.head_layers
-    # Unlike a draft model, an MTP head is also expected to speed up a single-node route.
-    if head_gain := work.draft_estimate.head_gain:
-        gain = head_gain(step_s, links_s, work.draft_estimate.chance, _head_draft_s(team[-1], work))
-        each_s = (sum(step_s) + links_s) / gain
-    else:
-        busy_s = [step + draft for step, draft in zip(step_s, _stage_draft_times_s(team, work), strict=True)]
-        acceptance_rate = work.draft_estimate.chance if len(team) > 1 else 0.0
-        each_s = token_s(step_s, links_s, acceptance_rate, max(work.draft_estimate.guess_s, *busy_s))
-    return sum(chunk_s) + (chunks - 1) * max(chunk_s), each_s * min(work.max_tokens, TYPICAL_RESPONSE_TOKENS)
+    cost = _cost(directory, team, hops, work)
+    drafts = work.draft_estimate
+    guess_s = _head_draft_s(team[-1], work) if drafts.is_head else drafts.guess_s
+    drafting = [stage for stage, draft_s in enumerate(_stage_draft_times_s(team, work)) if draft_s]
+    token_s = speculative_token_s(cost, drafts.chance, guess_s, drafting, at_exit=drafts.is_head)
+    return cost.prefill_s(work), token_s * work.response_tokens

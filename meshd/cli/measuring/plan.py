@@ -15,7 +15,6 @@ import typer
 from rich.table import Table
 
 from meshd import config, user_text
-from meshd.chain.routing.speedup import Speedup
 from meshd.cli.measuring.plan_devices import ThisDevice, as_served, rooms_for, seen_room
 from meshd.cli.measuring.plan_failure import failure_cost
 from meshd.cli.measuring.plan_header import from_header
@@ -29,6 +28,7 @@ from meshd.cli.shared.kv_type import KvTypeOption
 from meshd.cli.shared.reach import connect, default_url, returning
 from meshd.cli.shared.reports import peers_of
 from meshd.cli.shared.seen_room import SeenRoom
+from meshd.cli.shared.speed import Speedup
 from meshd.errors import DoesNotFit, LocalError, UsageError
 from meshd.hosting.model import footprint_of
 from meshd.hosting.replica.placement import cpu_placement
@@ -196,6 +196,7 @@ def plan(
         spec,
         named=list(zip(names, timed, strict=True)),
         relative=relative,
+        rtts_ms={seen.name(peer.node_id): peer.rtt_ms for peer in seen.peers.peers if peer.rtt_ms} if seen else {},
         own_name=seen.name(seen.own_id) if seen and seen.is_here else "",
         own_mb_per_s=lambda: here.ram_mb_per_s,
         drafter=_drafter(models[0], small, found, draft or here.settings.draft),

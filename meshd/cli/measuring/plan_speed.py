@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from statistics import median
 from typing import Any, Final
 
-from meshd.chain.drafts.pass_costs import expected_gain
-from meshd.chain.routing.speedup import MAX_STAGES
+from meshd.chain.routing.cost import HOP_OVERHEAD_S, RouteCost
+from meshd.chain.routing.draft_plan import speculative_token_s
+from meshd.cli.shared.speed import even_splits
 from meshd.models.sizes.experts import read_bytes
 from meshd.models.sizes.offload import PROCESSOR, RAM
 from meshd.planning.expected_speed import ExpectedSpeed, expected_speed
 from meshd.planning.forecast import RoomPlan, gpu_name
 from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
-from meshd.planning.token_time import HOP_US, speeds_matter
+from meshd.planning.token_time import speeds_matter
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId
 
 _MIN_REPORTED_SPEEDUP: Final = 1.1
@@ -100,6 +102,7 @@ def plan_speed(
     named: Sequence[tuple[str, RoomDevice]],
     *,
     relative: Sequence[float],
+    rtts_ms: Mapping[str, float],
     own_name: str,
     own_mb_per_s: Callable[[], int],
     drafter: PlannedDrafter | None,
@@ -117,12 +120,17 @@ def plan_speed(
             if name != own_name:
                 assumed.append(name)
         devices.append(replace(device, node_id=NodeId(name), layers=seat.layers))
-    expected = expected_speed(spec, devices)
+    rtt_ms = median([rtts_ms[each.node_id] for each in devices if each.node_id in rtts_ms] or [0.0])
+    expected = expected_speed(spec, devices, round(1000 * rtt_ms))
     # The cost of verifying extra draft tokens on a GPU is unknown.
     if expected is None or drafter is None or found.uses_gpus:
         return PlanSpeed(devices, assumed, expected, {})
     acceptance_rates = _DRAFT_HEAD_ACCEPTANCE_RATES if drafter.is_head else _DRAFT_MODEL_ACCEPTANCE_RATES
-    routes = _routes(spec, expected, devices, splits=drafter.splits)
+    routes = [RouteCost(tuple(read.time_us / 1e6 for read in expected.reads), expected.hops_us / 1e6)]
+    if drafter.splits:
+        whole_mb = read_bytes(spec, spec.whole) / MB
+        alone_s = [whole_mb / each.ram_mb_per_s for each in devices if each.layers == spec.whole and each.ram_mb_per_s]
+        routes += even_splits(alone_s, HOP_OVERHEAD_S + rtt_ms / 2000)
     speculative_us = {
         text: min(_speculative_token_us(spec, route, drafter, acceptance_rate) for route in routes)
         for text, acceptance_rate in acceptance_rates.items()
@@ -130,28 +138,12 @@ def plan_speed(
     return PlanSpeed(devices, assumed, expected, speculative_us)
 
 
-def _routes(spec: ModelSpec, expected: ExpectedSpeed, devices: list[RoomDevice], *, splits: bool) -> list[list[float]]:
-    """Return the time per pipeline stage, in seconds, for each candidate route.
-
-    The first candidate is the fastest route without speculative decoding. The others divide the layers among two or
-    more nodes that each hold the whole model, so that all stages take equally long.
-    """
-    speeds = sorted(
-        (each.ram_mb_per_s for each in devices if splits and each.layers == spec.whole and each.ram_mb_per_s),
-        reverse=True,
-    )
-    whole_mb = read_bytes(spec, spec.whole) / MB
-    counts = range(2, min(len(speeds), MAX_STAGES) + 1)
-    return [[read.time_us / 1e6 for read in expected.reads], *([whole_mb / sum(speeds[:n])] * n for n in counts)]
-
-
-def _speculative_token_us(
-    spec: ModelSpec, stages_s: list[float], drafter: PlannedDrafter, acceptance_rate: float
-) -> int:
-    draft_token_s = sum(stages_s) * drafter.size_bytes / read_bytes(spec, spec.whole)
-    links_s = len(stages_s) * HOP_US / 1e6
-    gain = expected_gain(stages_s, links_s, acceptance_rate, draft_token_s, at_exit=drafter.is_head)
-    return round(1e6 * (sum(stages_s) + links_s) / gain)
+def _speculative_token_us(spec: ModelSpec, route: RouteCost, drafter: PlannedDrafter, acceptance_rate: float) -> int:
+    """Return the time per token if a draft head runs on the last stage, or a draft model on the best one."""
+    guess_s = route.compute_s * drafter.size_bytes / read_bytes(spec, spec.whole)
+    stages = [-1] if drafter.is_head else range(len(route.stages_s))
+    times_s = (speculative_token_s(route, acceptance_rate, guess_s, [at], at_exit=drafter.is_head) for at in stages)
+    return round(1e6 * min(times_s))
 
 
 def faster_settings(

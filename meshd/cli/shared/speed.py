@@ -3,15 +3,47 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Final
 
-from meshd.chain.routing.speedup import DEFAULT_ACCEPTANCE_RATE, HOP_OVERHEAD_S, Speedup, speedup_from_extra_device
+from meshd.chain.routing.cost import HOP_OVERHEAD_S, RouteCost
+from meshd.chain.routing.draft_plan import DEFAULT_ACCEPTANCE_RATE, DEFAULT_DRAFT_COST, speculative_token_s
+from meshd.chain.routing.splits import MAX_STAGES
 from meshd.models.formats.manifest import read_facts
 from meshd.models.storage.store import LocalModel
 from meshd.planning.forecast import RoomPlan
 from meshd.status.doctor.evidence import Documents
 
 _MIN_NOTICEABLE_SPEEDUP: Final = 1.05
+
+
+@dataclass(frozen=True, slots=True)
+class Speedup:
+    """Speedup factors for decoding, at the draft acceptance rate `DEFAULT_ACCEPTANCE_RATE`, and for a long prefill."""
+
+    tokens: float
+    prompt: float
+
+
+def even_splits(alone_s: Sequence[float], hop_s: float) -> list[RouteCost]:
+    """Return the routes over the fastest one, two or more full replicas, on each of which all stages take equally long.
+
+    ``alone_s`` holds each replica's time per token when it works alone.
+    """
+    speeds = [1 / each for each in sorted(alone_s)[:MAX_STAGES]]
+    return [RouteCost((1 / sum(speeds[:n]),) * n, n * hop_s) for n in range(1, len(speeds) + 1)]
+
+
+def _from_extra_device(alone_s: Sequence[float], hop_s: float = 0.0) -> Speedup:
+    """Estimate the speedup from one more full replica that matches the fastest."""
+    guess_s = DEFAULT_DRAFT_COST * min(alone_s)
+
+    def token_s(routes: Sequence[RouteCost]) -> float:
+        return min(speculative_token_s(route, DEFAULT_ACCEPTANCE_RATE, guess_s, ()) for route in routes)
+
+    now = even_splits(alone_s, hop_s)
+    then = even_splits([*alone_s, min(alone_s)], hop_s)
+    return Speedup(token_s(now) / token_s(then), now[-1].stages_s[0] / then[-1].stages_s[0])
 
 
 def in_room(documents: Documents) -> Speedup | None:
@@ -23,7 +55,7 @@ def in_room(documents: Documents) -> Speedup | None:
     if not whole:
         return None
     hop_s = HOP_OVERHEAD_S + max(peer.rtt_ms or 0.0 for peer in whole) / 2000
-    return speedup_from_extra_device(
+    return _from_extra_device(
         [max(peer.layer_ms, 1e-4) * peer.layers.end / 1000 for peer in whole if peer.layers], hop_s
     )
 
@@ -36,7 +68,7 @@ def in_plan(model: LocalModel, now: RoomPlan, then: RoomPlan, speeds: Sequence[f
     before, after = ([seat for seat in plan.seats if seat.layers == model.spec.whole] for plan in (now, then))
     if now.uses_gpus or not before or len(after) <= len(before) or not is_splittable(model):
         return None
-    return speedup_from_extra_device([1 / speeds[seat.index] if speeds else 1.0 for seat in before])
+    return _from_extra_device([1 / speeds[seat.index] if speeds else 1.0 for seat in before])
 
 
 def is_splittable(model: LocalModel) -> bool:

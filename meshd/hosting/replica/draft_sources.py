@@ -14,7 +14,6 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from typing import Final
 
 import trio
@@ -26,12 +25,11 @@ from meshd.chain.drafts.guesses import Drafts, DraftSource, Wake
 from meshd.chain.drafts.head_drafts import own_head
 from meshd.chain.drafts.lookup import LookupDrafts
 from meshd.chain.drafts.model_drafts import DraftModel
-from meshd.chain.drafts.pass_costs import expected_gain
 from meshd.chain.drafts.remote_drafter import DraftInvite, Ready, serve_drafts
 from meshd.chain.drafts.spellings import respell
 from meshd.chain.request import GenerationRequest
-from meshd.chain.routing.speedup import DEFAULT_ACCEPTANCE_RATE
-from meshd.chain.routing.splits import DraftEstimate
+from meshd.chain.routing.cost import DraftEstimate
+from meshd.chain.routing.draft_plan import DEFAULT_ACCEPTANCE_RATE
 from meshd.config import Config
 from meshd.directory import Roster
 from meshd.errors import Busy, DoesNotFit, EngineFailed, MeshdError, ModelNotFound, ModelRefused, NotReady
@@ -157,11 +155,7 @@ class DraftService:
         if self._draft_providers is not None and (ready := self._draft_providers[1].ready((), self._loaded)):
             return DraftEstimate(self._draft_providers[0].chance, next(iter(ready.values())).time.seconds, tuple(ready))
         has_head = own_head in self.sources and self._served.local is not None and self._served.local.draft_head
-        return (
-            DraftEstimate(DEFAULT_ACCEPTANCE_RATE, head_gain=partial(expected_gain, at_exit=True))
-            if has_head
-            else DraftEstimate()
-        )
+        return DraftEstimate(DEFAULT_ACCEPTANCE_RATE, is_head=True) if has_head else DraftEstimate()
 
     async def run(self, serving: ServingService) -> None:
         """Keep the draft model loaded while it is of use, until cancelled."""

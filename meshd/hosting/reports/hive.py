@@ -11,6 +11,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from meshd.chain.routing.cost import Pace
 from meshd.directory import Directory, Member
 from meshd.hosting.hosted_model import HostedModel, NodeFacts
 from meshd.status.coverage import CoverageSegment, counts, covered, format_ranges, missing, segments
@@ -18,7 +19,7 @@ from meshd.status.model import ModelState
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId
 
 # Advertised times per layer are raised to this minimum, because the synthetic test model may advertise zero.
-_MIN_LAYER_MS: Final = 0.05
+_MIN_LAYER_S: Final = 5e-5
 
 View = tuple[Directory, NodeFacts, ModelSpec | None]
 """The inputs for building a status document: the member directory, this node's status and the model's spec."""
@@ -62,25 +63,27 @@ class Hive:
 
         A value of None means that the model would become unavailable.
         """
-        now_ms = self._token_ms() if self.answers else None
-        if now_ms is None:
+        now_s = self._token_s() if self.answers else None
+        if now_s is None:
             return {}
         needed = [self.holders[stage.holders[0]] for stage in self.stages if stage.replicas == 1]
         needed += [spare for spare in self.spares if any(_has(spare, gap) for gap in self.missing)]
-        without_ms = {member.node_id: self._token_ms(without=member.node_id) for member in needed}
-        return {node: None if ms is None else max(1.0, round(ms / now_ms, 1)) for node, ms in without_ms.items()}
+        without_s = {member.node_id: self._token_s(without=member.node_id) for member in needed}
+        return {
+            node: None if then_s is None else max(1.0, round(then_s / now_s, 1)) for node, then_s in without_s.items()
+        }
 
-    def _token_ms(self, without: NodeId | None = None) -> float | None:
-        """Estimate the milliseconds per token from the nodes' start-up benchmarks, or return None if a layer is unavailable."""
-        layer_ms: dict[int, float] = {}
+    def _token_s(self, without: NodeId | None = None) -> float | None:
+        """Estimate the seconds per token from the nodes' start-up benchmarks, or return None if a layer is unavailable."""
+        layer_s: dict[int, float] = {}
         # Later entries overwrite earlier ones, so the fastest in-memory holder wins.
         for stages in (self.spares, self.holders):
-            for member in sorted(stages, key=lambda member: -member.advert.capability.layer_ms_1):
+            for member in sorted(stages, key=lambda member: -Pace.advertised(member).token_s):
                 layers = member.advert.offer.layers
                 if layers and member.node_id != without:
-                    its_ms = max(member.advert.capability.layer_ms_1, _MIN_LAYER_MS)
-                    layer_ms |= dict.fromkeys(range(layers.start, min(layers.end, self.num_layers)), its_ms)
-        return sum(layer_ms.values()) if len(layer_ms) == self.num_layers else None
+                    its_s = max(Pace.advertised(member).token_s, _MIN_LAYER_S)
+                    layer_s |= dict.fromkeys(range(layers.start, min(layers.end, self.num_layers)), its_s)
+        return sum(layer_s.values()) if len(layer_s) == self.num_layers else None
 
     @property
     def min_replicas(self) -> int:

@@ -1,7 +1,8 @@
 """The use of guesses that follows from measured passes."""
 
-from meshd.chain.drafts.pass_costs import NO_DRAFTS, PassCosts, RowCost
+from meshd.chain.drafts.pass_costs import PassCosts, RowCost
 from meshd.chain.messages import Trace
+from meshd.chain.routing.draft_plan import NO_DRAFTS
 
 
 def passes(costs, count, stage_ms, *, overlapped):
@@ -124,3 +125,19 @@ def test_a_stage_that_also_drafts_lowers_the_gain():
         return costs.best(0.8, 0.04, pipelines=True).gain
 
     assert 1.5 < gain([1]) < 0.8 * gain([])
+
+
+def test_a_plan_is_reused_until_the_costs_change():
+    costs = PassCosts(RowCost(0.1))
+    plan = passes(costs, 2, 50, overlapped=False)
+    assert passes(costs, 3, 51, overlapped=False) is plan
+    assert passes(costs, 3, 100, overlapped=False).gain > plan.gain
+
+
+def test_windows_stop_on_a_link_that_is_slower_than_estimated():
+    costs = PassCosts(RowCost())
+    sent = []
+    for _ in range(30):
+        sent.append(1 + costs.best(0.6, 0.0, pipelines=False).window)
+        costs.learn([Trace(5, 5, 0, True)] * 2, 0.01 + 0.05 * sent[-1], sent[-1], overlapped=False)
+    assert max(sent) > 1 == max(sent[5:])

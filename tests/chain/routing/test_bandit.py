@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from meshd.chain.routing.bandit import BanditPlanner
+from meshd.chain.routing.cost import HOP_OVERHEAD_S
 from meshd.chain.routing.planner import PlannedRoute
 from meshd.directory import Directory
 from meshd.vocabulary import Health, LayerRange, NodeId, NodeStatus
@@ -110,7 +111,7 @@ def test_a_short_answer_is_no_sample() -> None:
     assert rows(by, directory, 0.0)[0]["samples"] == 1
 
 
-def test_the_prior_of_a_hybrid_is_that_of_its_slowest_hop() -> None:
+def test_the_prior_of_a_hybrid_counts_every_hop() -> None:
     def prior(second_ms: float) -> float:
         directory = room(member(1, (0, 22), total=40), member(2, (0, 40), total=40, layer_ms=second_ms))
         table = {row["signature"]: row["prior_tps"] for row in rows(BanditPlanner(seed=1), directory, 0.0)}
@@ -118,15 +119,14 @@ def test_the_prior_of_a_hybrid_is_that_of_its_slowest_hop() -> None:
         assert isinstance(value, float)
         return value
 
-    assert prior(2.0) == pytest.approx(1000 / (2.0 * 18))
-    assert prior(4.0) == pytest.approx(prior(2.0) / 2)
-    assert prior(0.1) == pytest.approx(1000 / 22), "now the first hop is the slowest"
+    for second_ms in (0.1, 2.0, 4.0):
+        assert 1 / prior(second_ms) == pytest.approx((22 + 18 * second_ms) / 1000 + 2 * HOP_OVERHEAD_S)
 
 
 @pytest.mark.parametrize("layer_ms", [0.0, -1.0, float("nan"), float("inf")])
 def test_unknown_speeds_have_a_prior(layer_ms: float) -> None:
     prior = rows(BanditPlanner(seed=1), lanes(1, [layer_ms]), 0.0)[0]["prior_tps"]
-    assert prior == pytest.approx(1000 / (5.0 * 30))
+    assert prior == pytest.approx(1 / (0.005 * 30 + HOP_OVERHEAD_S))
 
 
 def test_what_is_queued_and_what_was_overclaimed_lowers_the_prior() -> None:
@@ -136,8 +136,8 @@ def test_what_is_queued_and_what_was_overclaimed_lowers_the_prior() -> None:
         member(3, (0, 30), claim_ratio=0.25),
     )
     priors = {row["hops"][0]["name"]: row["prior_tps"] for row in rows(BanditPlanner(seed=1), directory, 0.0)}
-    assert priors["n2"] == pytest.approx(priors["n1"] / 4)
-    assert priors["n3"] == pytest.approx(priors["n1"] / 4)
+    assert priors["n2"] == pytest.approx(1 / (0.03 * 2.5 + HOP_OVERHEAD_S))
+    assert priors["n3"] == pytest.approx(1 / (0.03 * 4 + HOP_OVERHEAD_S))
     assert {choose(BanditPlanner(seed=s), directory).hops[0].node_id for s in range(20)} == {node(1)}
 
 

@@ -6,7 +6,7 @@ from meshd.chain.copies.placement import standbys
 from meshd.chain.entry.replicas import DirectoryReplicas
 from meshd.chain.recovery import HopLiveness
 from meshd.chain.routing.bandit import BanditPlanner
-from meshd.chain.routing.splits import RequestShape
+from meshd.chain.routing.cost import RequestShape
 from meshd.vocabulary import Hop, LayerRange
 from tests.chain.routing.rooms import DIGEST, member, node, room, without
 

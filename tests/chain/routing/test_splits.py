@@ -2,31 +2,34 @@
 
 from collections import Counter
 from dataclasses import replace
-from functools import partial
 from itertools import pairwise
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.chain.drafts.pass_costs import expected_gain
 from meshd.chain.entry.timing import HopTimings
 from meshd.chain.messages import Trace
 from meshd.chain.reuse.affinity import prefers_warm_route
+from meshd.chain.routing import splits
 from meshd.chain.routing.bandit import BanditPlanner
-from meshd.chain.routing.splits import DraftEstimate, Pace, RequestShape, best_split
+from meshd.chain.routing.cost import DraftEstimate, Pace, RequestShape
 from meshd.vocabulary import CAPABILITY_VERSION, Health, Hop, LayerRange
 from tests.chain.routing.rooms import DIGEST, change, member, node, room, rows
 
 PLAIN = RequestShape(prompt_len=40, max_tokens=200, chunk_rows=128)
 GUESSED = replace(PLAIN, draft_estimate=DraftEstimate(0.7, 0.005))
-WITH_HEAD = replace(PLAIN, draft_estimate=DraftEstimate(0.7, head_gain=partial(expected_gain, at_exit=True)))
+WITH_HEAD = replace(PLAIN, draft_estimate=DraftEstimate(0.7, is_head=True))
 LONG = replace(PLAIN, prompt_len=2000, max_tokens=16)
 
 
 def replicas(*layer_ms, **fields):
     fields = {"split_tokens": 100_000, "capability_version": CAPABILITY_VERSION} | fields
     return [member(i, (0, 30), layer_ms=ms, **fields) for i, ms in enumerate(layer_ms, 1)]
+
+
+def best_split(members, work, **more):
+    return splits.best_split(room(*members), members, work, **more)
 
 
 def widths(split):
@@ -155,7 +158,7 @@ def test_a_chat_leaves_its_split_once_a_survivor_could_not_hold_both_parts():
 
     def stays(route, rows):
         return prefers_warm_route(
-            room(*team), route, (Hop(node(2), LayerRange(0, 30)),), rows=rows, cached=rows - 20, max_tokens=100
+            room(*team), route, (Hop(node(2), LayerRange(0, 30)),), RequestShape(rows, 100, cached=rows - 20), {}
         )
 
     halves = (Hop(node(1), LayerRange(0, 15)), Hop(node(2), LayerRange(15, 30)))
@@ -184,10 +187,11 @@ def test_a_split_for_the_models_own_head_must_beat_the_windows_of_a_lone_node():
 
 def test_a_cut_outlives_small_changes_of_speed():
     assert widths(best_split(replicas(4.7, 4), LONG)) == [15, 15]
-    last = best_split(replicas(4, 5.3), GUESSED).hops
-    assert best_split(replicas(4, 5.7), GUESSED).hops != last
-    assert best_split(replicas(4, 5.7), GUESSED, last=last).hops == last
-    assert best_split(replicas(6, 4), GUESSED, last=last).hops != last
+    work = replace(PLAIN, draft_estimate=DraftEstimate(0.8, 0.015))
+    last = best_split(replicas(4, 5.3), work).hops
+    assert best_split(replicas(4, 5.7), work).hops != last
+    assert best_split(replicas(4, 5.7), work, last=last).hops == last
+    assert best_split(replicas(6, 4), work, last=last).hops != last
 
 
 def test_what_was_measured_counts_before_claims_until_it_is_old():

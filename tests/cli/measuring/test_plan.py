@@ -126,7 +126,7 @@ def test_without_nodes_and_a_running_node_the_plan_is_for_this_device(
 def test_a_plan_says_what_speed_one_more_device_would_bring(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["plan", "hash:10", "--nodes", "2000"]) == 0
     assert (
-        "a single response: up to 1.54 times as fast, if a small draft model predicts 70 % of the tokens correctly"
+        "a single response: up to 1.35 times as fast, if a small draft model predicts 70 % of the tokens correctly"
         in capsys.readouterr().out
     )
     assert run(["plan", "hash:10", "--nodes", "2000,2000", "--speeds", "1,3", "--json"]) == 0

@@ -9,8 +9,9 @@ import trio
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd import system
-from meshd.chain.drafts.pass_costs import WIDE_ROWS, DraftPlan, PassCosts
+from meshd.chain.drafts.pass_costs import WIDE_ROWS, PassCosts
 from meshd.chain.request import GenerationRequest
+from meshd.chain.routing.draft_plan import DraftPlan
 from meshd.inference.engine import Constraint, Sampling
 from meshd.inference.worker.client import WorkerOptions
 from meshd.models.download.pull import pull

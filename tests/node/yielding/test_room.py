@@ -8,6 +8,7 @@ from meshd.chain.entry.replicas import DirectoryReplicas
 from meshd.chain.recovery import ReplacementPolicy
 from meshd.chain.reuse.affinity import prefers_warm_route
 from meshd.chain.routing.bandit import BanditPlanner
+from meshd.chain.routing.cost import RequestShape
 from meshd.election.effects import AskHold, Drop, Load
 from meshd.election.elector import YIELD
 from meshd.election.messages import HoldAnswer, HoldRequest
@@ -60,9 +61,9 @@ def test_an_answer_stays_where_its_tokens_could_change():
 
 
 def test_the_next_turn_does_not_return_to_a_node_that_yields():
-    sizes = {"rows": 1000, "cached": 990, "max_tokens": 10}
-    assert prefers_warm_route(lanes(2), through(1), through(2), **sizes)
-    assert not prefers_warm_route(lanes(2, 1), through(1), through(2), **sizes)
+    work = RequestShape(prompt_len=1000, max_tokens=10, cached=990)
+    assert prefers_warm_route(lanes(2), through(1), through(2), work, {})
+    assert not prefers_warm_route(lanes(2, 1), through(1), through(2), work, {})
 
 
 class Laptop(electors.Play):
