@@ -11,8 +11,9 @@ Failure detection:
   failures much sooner.
 * The peer's own pings do not update `last_heard`, because the peer may be able to send but not receive.
 * Each ping sent adds at most one ping interval to the measured silence, so links survive suspend and resume.
-* `watch` turns on fast failure detection for all main connections to the peer, because any of them may carry the
-  caller's streams.
+* `watch` turns on fast failure detection for every main connection to the peer that carries a stream, which may be the
+  caller's, and for the one that new streams would use.
+* All links ping on the same ticks, so that they share one wake-up.
 * Silence from before `watch` was called does not count towards the shorter timeout.
 * A link is reported as `stuck` long before it times out. A watched link then calls `when_stuck`, so that a new
   connection can be dialled before the callers' deadlines expire.
@@ -47,6 +48,7 @@ from meshd.links.multiplex import (
 from meshd.links.pacing import Pacer
 from meshd.links.stream import PeerStream
 from meshd.links.transport import ClosedTransport, transport_of
+from meshd.ticks import next_tick
 from meshd.vocabulary import NodeId
 
 # A connection remembers the send times of at most this many unanswered pings.
@@ -108,8 +110,7 @@ class PeerLink:
         self.when_stuck: Callable[[], None] = _nothing
         self.when_delivered: Callable[[LargeWrite], None] | None = None
         self.connected_at = trio.current_time()
-        # These are the main connections to this peer. Enabling fast failure detection (`watch`) on one enables it on
-        # all.
+        # These are the main connections to this peer, oldest first.
         self.siblings: Sequence[PeerLink] = (self,)
         self._peer = peer
         self._transport = transport_of(transport)
@@ -125,6 +126,7 @@ class PeerLink:
         self._rtt_ms: float | None = None
         self.least_rtt_s: float | None = None
         self._watchers = 0  # While any `watch` context is active, the ping interval and the timeout are shorter.
+        self._pings_fast = False  # This is True while the ping task waits for the shorter interval.
         self._dispatching = False
         self._silence_s = self._watched_silence_s = 0.0
         self._nonce = 0  # This is the sequence number of the last ping sent.
@@ -199,13 +201,22 @@ class PeerLink:
 
     @property
     def _is_watched(self) -> bool:
-        return any(link._watchers for link in self.siblings)
+        if self._watchers:
+            return True
+        newest = next((link for link in reversed(self.siblings) if link.usable), None)
+        is_in_use = self is newest or self.streams > 0
+        return is_in_use and any(link._watchers for link in self.siblings)
+
+    def _hurry_pings(self) -> None:
+        """Wake the ping task of each connection to this peer that has become watched since its last ping."""
+        for link in self.siblings:
+            if not link._pings_fast and link._is_watched:
+                link._ping_wakeup.unpark_all()
 
     @asynccontextmanager
     async def watch(self) -> AsyncIterator[None]:
-        for link in () if self._is_watched else self.siblings:
-            link._ping_wakeup.unpark_all()
         self._watchers += 1
+        self._hurry_pings()
         try:
             yield
         finally:
@@ -327,9 +338,11 @@ class PeerLink:
         while True:
             self._ping()
             watched = self._is_watched
+            self._pings_fast = watched
+            self._hurry_pings()
             interval_s = self._timing.watched_ping_s if watched else self._timing.idle_ping_s
             asked_at = trio.current_time()
-            with trio.move_on_after(interval_s):
+            with trio.move_on_at(next_tick(interval_s)):
                 await self._ping_wakeup.park()
             now = trio.current_time()
             self._count_silence(min(interval_s, now - asked_at), watched=watched)

@@ -328,6 +328,34 @@ def test_a_link_that_is_answered_is_not_stuck_however_often_somebody_begins_to_w
     run(test, mock_clock=True)
 
 
+def test_a_duplicate_connection_is_pinged_quickly_only_while_it_is_in_use() -> None:
+    async def pongs_in_two_seconds(link: PeerLink) -> int:
+        heard = {link.last_heard}
+        for _ in range(20):
+            await trio.sleep(0.1)
+            heard.add(link.last_heard)
+        return len(heard) - 1
+
+    async def test() -> None:
+        async with ends() as first, ends() as second, ends() as third:
+            links = [first.dialler, second.dialler, third.dialler]
+            for link in links:
+                link.siblings = links
+            watched, duplicate, newest = links
+            async with watched.watch():
+                await trio.sleep(0.1)
+                assert [await pongs_in_two_seconds(link) for link in links] == [8, 1, 8]
+                with await second.acceptor.open(Message("step")):
+                    await trio.testing.wait_all_tasks_blocked()
+                    assert await pongs_in_two_seconds(duplicate) == 8
+                await trio.sleep(2.0)
+                assert await pongs_in_two_seconds(duplicate) == 1
+                newest.close("reset")
+                assert await pongs_in_two_seconds(duplicate) == 8
+
+    run(test, mock_clock=True)
+
+
 def test_a_link_is_asked_whether_it_answers() -> None:
     """Between the pings of an idle link two seconds pass; who asks needs to know sooner."""
 
