@@ -66,6 +66,8 @@ _POST_STEP_DELAY_S: Final = 0.003
 # This delay lets a client's immediate follow-up request arrive before background replication starts.
 _FOLLOW_UP_DELAY_S: Final = 0.05
 _CAUGHT_UP_LAG_TOKENS: Final = 128  # A standby that lags by at most this many positions counts as caught up.
+# A slow stage sends its new tokens in groups of at least this size. A CPU recomputes so few in about the time of one.
+_MIN_PIECE_TOKENS: Final = 4
 # This many new tokens are always sent, however large the batch or busy the standby.
 _MAX_UNSENT_TOKENS: Final = 64
 # The replication queue holds the KV state of at most this many pipeline stages whose requests have finished.
@@ -95,7 +97,7 @@ class _StandbyStream:
 class _ReplicatedHop:
     """The replication state of one running hop.
 
-    ``new_rows`` counts the tokens computed since the last transfer. ``owed_ms`` and ``owed_rows`` are their compute
+    ``new_rows`` counts the tokens committed since the last transfer. ``owed_ms`` and ``owed_rows`` are their compute
     time and count, divided by the batch size. ``unread_rows`` counts the prompt tokens left to prefill.
     """
 
@@ -106,6 +108,7 @@ class _ReplicatedHop:
     preferred: frozenset[NodeId] = frozenset()  # These nodes were the conversation's most recent standbys.
     # The standbys are selected again only if the member list or the excluded nodes differ from this saved value.
     placed: object = None
+    counted: int = 0  # The positions before this one have been added to `new_rows`.
     new_rows: int = 0
     owed_ms: float = 0.0
     owed_rows: float = 0.0
@@ -227,14 +230,16 @@ class CopySender:
         one = self._replicated.get(hop)
         if one is None:
             self._close_ended()
-            one = _ReplicatedHop(hop, preferred=self._earlier_standbys(hop), owed_rows=run.start)
+            one = _ReplicatedHop(hop, preferred=self._earlier_standbys(hop), counted=run.start, owed_rows=run.start)
             self._replicated[hop] = one
             self._place(one)
             self._nursery.start_soon(self._replicate, one)
         one.owed_ms += ran.compute_ms / max(1, ran.batch)
         one.spacing.owed_ms += ran.compute_ms / max(1, ran.batch)
-        one.owed_rows += run.n / max(1, ran.batch)
-        one.new_rows += run.n
+        committed = max(0, hop.final - one.counted)
+        one.counted = hop.final
+        one.owed_rows += committed / max(1, ran.batch)
+        one.new_rows += committed
         one.step_rows = run.n
         one.step_s = ran.compute_ms / 1e3
         one.unread_rows = max(0, run.prompt_len - run.start - run.n)
@@ -255,9 +260,8 @@ class CopySender:
 
         Nothing is sent after a prompt that fits in one step, so that its first token is not delayed. Compute time is
         ignored if all standbys run their layers from disk, because they can recompute missing tokens while waiting for
-        the disk. With concurrent requests, a long compute time alone does not trigger the transfer of a few tokens.
-        Those tokens are cheap to recompute as a batch, and sending each one would cost a slow device a fifth of its
-        time.
+        the disk. A long compute time alone does not trigger the transfer of a few tokens. Those tokens are cheap to
+        recompute as a batch, and sending each one would cost a slow device up to a fifth of its time.
         """
         if not (run.start or one.unread_rows):
             return False
@@ -266,8 +270,17 @@ class CopySender:
             in_short_prompt = run.start < run.prompt_len <= _CAUGHT_UP_LAG_TOKENS
             return has_rows and not in_short_prompt
         took_long = one.owed_ms >= one.slack * self._settings.lag_ms
-        is_worth_a_piece = not is_batched or one.new_rows >= self._settings.lag_rows
+        is_worth_a_piece = one.new_rows >= (self._settings.lag_rows if is_batched else _MIN_PIECE_TOKENS)
         return has_rows or (took_long and is_worth_a_piece)
+
+    def _awaits_full_piece(self, one: _ReplicatedHop) -> bool:
+        """Return whether a decoding stage skips the periodic transfer, and waits until it has ``lag_rows`` tokens.
+
+        Spares recompute that many in one pass over their disks, unless each token needs other experts.
+        """
+        engine = self._engine_of(one.hop)
+        feeds_only_spares = all(standby.from_disk and feed.have for standby, feed in one.feeds.items())
+        return bool(one.feeds) and feeds_only_spares and engine is not None and not has_experts(engine.info.spec)
 
     def replicate_now(self) -> None:
         """Make every pipeline stage on this node send its unreplicated KV cache to its standbys now."""
@@ -305,17 +318,21 @@ class CopySender:
     async def _replicate(self, one: _ReplicatedHop) -> None:
         try:
             while True:
+                counted = one.counted
                 with trio.move_on_after(self._settings.lag_s * min(one.slack, 5.0)):
                     await one.due.wait()
-                await trio.sleep(_POST_STEP_DELAY_S)
+                    await trio.sleep(_POST_STEP_DELAY_S)
                 if not self._runs(one.hop):
                     self._note_cached(one)
                     return
+                self._place(one)
+                is_advancing = one.counted > counted
+                if is_advancing and not one.due.is_set() and self._awaits_full_piece(one):
+                    continue
                 one.due = trio.Event()
                 one.new_rows = 0
                 one.owed_ms = 0.0
                 one.owed_rows = 0.0
-                self._place(one)
                 if (engine := self._engine_of(one.hop)) is not None:
                     await self._catch_up(engine, one)
                 one.hop.replicated = self._restorable(one)

@@ -182,6 +182,17 @@ async def test_a_slow_crowd_is_copied_in_few_pieces(monkeypatch):
 
 
 @virtual
+async def test_a_slow_stage_replicates_four_tokens_at_a_time(monkeypatch):
+    exports = []
+    export = HashEngine.export
+    monkeypatch.setattr(HashEngine, "export", lambda engine, asked: exports.append(asked) or export(engine, asked))
+    async with room_of(WHOLE, lag_s=2.0) as room:
+        await room.add(2, WHOLE, step_ms=400.0)
+        await room.ask(ENTRY, over(2, prompt=(1, 2, 3), max_tokens=32))
+    assert {asked.end - asked.start for asked in exports} == {4}
+
+
+@virtual
 async def test_a_drain_hands_the_state_over():
     async with room_of(FRONT, BACK, BACK) as room:
 
