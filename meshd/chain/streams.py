@@ -24,6 +24,7 @@ import trio
 
 from meshd.chain.messages import ChainMessage, Fill, LossReason, Step, read_untrusted
 from meshd.errors import BadFrame, LinkLost, MeshdError
+from meshd.links.cork import CORK
 from meshd.links.interface import LinkReplaced, Links, Message, Stream
 from meshd.vocabulary import NodeId, SessionId
 
@@ -192,8 +193,10 @@ class SessionStreams:
             return
         self._delivering = True
         try:
-            act()
-            self._deliver_local()
+            with CORK:
+                act()
+                self._deliver_local()
+                self._deliver_local()  # A reply from a local stage causes the next step, which may be local too.
         finally:
             self._delivering = False
             if self._local:

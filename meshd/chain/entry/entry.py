@@ -11,7 +11,6 @@ state.
 from __future__ import annotations
 
 import logging
-import math
 import random
 import time
 from collections import defaultdict
@@ -224,8 +223,7 @@ class _RunningSession:
         self.watched: dict[NodeId, trio.CancelScope] = {}
         self.finished: str | None = None
         self.failure: MeshdError | None = None
-        self.changed = trio.Event()
-        self.waits_until = math.inf
+        self.timer = trio.CancelScope()  # The session's task sleeps in this scope until its next timeout.
 
     def report_prefill(self) -> None:
         """Report prefill progress to the request's observers, and to requests that share its prefix."""
@@ -398,7 +396,7 @@ class Entry:
         """Tell a session that the connection to ``node`` was re-established, so that it resends any lost messages."""
         if (driven := self._driven.get(session)) is not None:
             driven.core.reconnected(node, trio.current_time())
-            driven.changed.set()
+            driven.timer.cancel()
 
     # --- a request ----------------------------------------------------------------------------------------------------
 
@@ -581,8 +579,8 @@ class Entry:
         return member is not None and member.advert.offer.pipelines
 
     def _on_drafted(self, session: SessionId) -> None:
-        if (driven := self._driven.get(session)) is not None:
-            self._carry(driven, driven.core.guessed(trio.current_time()))
+        if self._streams is not None and (driven := self._driven.get(session)) is not None:
+            self._streams.at_once(lambda: self._carry(driven, driven.core.guessed(trio.current_time())))
 
     def _too_little_memory(self, request: GenerationRequest, spec: ModelSpec) -> StageUnavailable | None:
         """Return an error if the request fits the announced context length but not the remaining nodes' memory."""
@@ -602,11 +600,8 @@ class Entry:
         core = driven.core
         while not core.over:
             self._hear(driven)
-            driven.changed = trio.Event()
-            driven.waits_until = core.deadline()
-            with trio.move_on_at(driven.waits_until):
-                await driven.changed.wait()
-                continue
+            with trio.move_on_at(core.deadline()) as driven.timer:
+                await trio.sleep_forever()
             self._hear(driven)
             now = trio.current_time()
             if now >= core.deadline():
@@ -683,6 +678,7 @@ class Entry:
                 case Emit():
                     answer.token_times += [trio.current_time()] * len(effect.choices)
                     answer.put(Tokens(effect.choices, driven.core.scores, driven.core.cached))
+                    self._hear(driven)
                 case Watch():
                     if effect.node != self._parts.self_id:
                         self._begin_watch(driven, effect)
@@ -697,6 +693,8 @@ class Entry:
                     driven.failure = effect.error
         self._unheard.update(driven.core.unheard)
         driven.report_prefill()
-        # Progress only postpones the deadline, so the timer need not be woken for every token.
-        if driven.core.over or driven.core.due() < driven.waits_until:
-            driven.changed.set()
+        # Moving the deadline wakes no task, so the timer never fires while tokens arrive on time.
+        if driven.core.over:
+            driven.timer.cancel()
+        else:
+            driven.timer.deadline = driven.core.due()

@@ -23,6 +23,9 @@ from meshd.vocabulary import Hop, NodeId, Route
 # The generated token ids are sent to the stages at this interval. A resumed request has to recompute the tokens that
 # were generated after the last update.
 TRANSCRIPT_INTERVAL_S: Final = 0.25
+# A slow response waits for this many tokens, because each update wakes every stage. A CPU recomputes so few tokens in
+# about the time of one.
+_MIN_TRANSCRIPT_TOKENS: Final = 4
 
 
 class HopCaches:
@@ -45,6 +48,7 @@ class HopCaches:
         # rounding. Its KV state must not be reused, so the stages are never sent the token ids that they need to cache
         # it.
         self._transcribe_at = math.inf if request.score_prompt else now + TRANSCRIPT_INTERVAL_S
+        self._transcribe_at_tokens = 0
 
     # --- the lookup ---------------------------------------------------------------------------------------------------
 
@@ -139,11 +143,13 @@ class HopCaches:
         ]
 
     def is_transcript_due(self, current: Attempt, now: float) -> bool:
-        return now >= self._transcribe_at and _is_settled(current)
+        has_tokens = len(self._steps.ids) >= self._transcribe_at_tokens
+        return has_tokens and now >= self._transcribe_at and _is_settled(current)
 
     def transcribe(self, nodes: Iterable[NodeId], attempt: int, now: float) -> list[Send]:
         """Return the messages that send newly generated token ids to those of ``nodes`` that replicate their KV state."""
         self._transcribe_at = now + TRANSCRIPT_INTERVAL_S
+        self._transcribe_at_tokens = len(self._steps.ids) + _MIN_TRANSCRIPT_TOKENS
         keeping = filter(self._replicas.copies, nodes)
         if self._steps.answers:
             keeping = filter(self._replicas.follows_turns, keeping)

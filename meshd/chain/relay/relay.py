@@ -24,6 +24,7 @@ from meshd.errors import BadTensor, Busy, GrammarFailed, MeshdError, NeedRows, R
 from meshd.inference.engine import Computed, Engine, Opening, Ran, Restore, Run
 from meshd.inference.served import ServedModel
 from meshd.signals import Signal
+from meshd.ticks import tick
 from meshd.vocabulary import FIRST_SPARE_GENERATION, LayerRange, ModelSpec, NodeId, Route, SessionId
 
 # The stages' timeouts are checked at this interval while any session exists. It can be coarse because those timeouts
@@ -149,7 +150,7 @@ class Relay:
             if not len(self.hops):
                 self._busy = trio.Event()
                 await self._busy.wait()
-            await trio.sleep(TICK_S)
+            await tick(TICK_S)
             self._carry(self.hops.tick(trio.current_time()))
 
     def deliver(self, source: NodeId, message: ChainMessage) -> None:
