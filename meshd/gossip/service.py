@@ -317,7 +317,6 @@ class GossipService:
         while True:
             await self._transport.readable(sock)
             self._drain([sock])
-            await trio.lowlevel.checkpoint()
 
     async def _time(self) -> None:
         """Fire the gossip core's timers at their deadlines. `_perform` adjusts the sleep whenever the next deadline changes."""
@@ -326,7 +325,6 @@ class GossipService:
                 await trio.sleep_forever()
             self._drain(self._transport.sockets)
             self._perform(self._core.tick(trio.current_time()))
-            await trio.lowlevel.checkpoint()
 
     def _drain(self, sockets: Sequence[UdpSocket]) -> None:
         for data, source in self._transport.drain(sockets):
@@ -375,7 +373,7 @@ class GossipService:
                 _log.info("the addresses of this device cannot be read: %s", error)
             else:
                 self._moved(own_addresses.advertised(self._bound, self._options.advertise, present))
-            await trio.sleep(_WATCH_S)
+            await tick(_WATCH_S)
             gap_s, asleep_s = _suspended_s() - asleep_s, _suspended_s()
             if gap_s >= self._core.settings.pause_s:
                 self._perform(self._core.resumed(gap_s, trio.current_time()))

@@ -15,6 +15,7 @@ from typing import Final
 import trio
 
 from meshd.system import device
+from meshd.ticks import next_tick
 from meshd.vocabulary import MB, Health
 
 # --- overload detection -----------------------------------------------------------------------------------------------
@@ -102,7 +103,7 @@ class HealthSampler:
                 _log.info("the health of this device cannot be read: %s", error)
             else:
                 self._take(fill(health), lag_s)
-            due = trio.current_time() + PERIOD_S
+            due = next_tick(PERIOD_S)
             await trio.sleep_until(due)
             lag_s = trio.current_time() - due
 

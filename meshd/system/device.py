@@ -18,6 +18,7 @@ import struct
 import sys
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -238,27 +239,38 @@ def temperature(root: Path = _ROOT) -> float | None:
 # --- cgroups ----------------------------------------------------------------------------------------------------------
 
 
-def _groups(root: Path, controller: str) -> Iterator[Path]:
-    """Yield this process's cgroup directories (v2 and v1) and their ancestors, since each can set limits.
+def _groups(root: Path, controller: str) -> list[Path]:
+    """Return this process's cgroup directories (v2 and v1) and their ancestors, since each can set limits.
 
     A container may see its own cgroup as the root, without the path that the kernel reports.
     """
+    return _groups_in(root, controller, _read(root / "proc/self/cgroup"))
+
+
+@lru_cache(maxsize=4)
+def _groups_in(root: Path, controller: str, membership: str) -> list[Path]:
     mounts = {"": root / "sys/fs/cgroup", controller: root / "sys/fs/cgroup" / controller}
-    yield from mounts.values()
-    for line in _read(root / "proc/self/cgroup").splitlines():
+    groups = list(mounts.values())
+    for line in membership.splitlines():
         _, _, place = line.partition(":")
         controllers, _, name = place.partition(":")
         if (mount := mounts.get(controller if controller in controllers.split(",") else controllers)) is None:
             continue
         path = PurePosixPath(name.lstrip("/"))
         if ".." not in path.parts:
-            yield from (mount / group for group in (path, *path.parents) if group.name)
+            groups += [mount / group for group in (path, *path.parents) if group.name]
+    return groups
+
+
+@lru_cache(maxsize=32)
+def _limit_files(group: Path) -> list[Path]:
+    """Return the files that may hold a cgroup's memory limits. Building their paths costs more than reading them."""
+    return [group / name for name in ("memory.max", "memory.high", "memory.limit_in_bytes")]
 
 
 def _memory_limits(group: Path) -> Iterator[tuple[int, int]]:
     """Yield ``(limit, used)`` in bytes for a cgroup's lowest memory limit, if any. The page cache counts as free."""
-    names = "memory.max", "memory.high", "memory.limit_in_bytes"
-    limit = min((number for name in names for number in _numbers(_read(group / name))), default=_NO_LIMIT)
+    limit = min((number for file in _limit_files(group) for number in _numbers(_read(file))), default=_NO_LIMIT)
     if limit >= _NO_LIMIT:
         return
     stat = _pairs(_read(group / "memory.stat"), "total_", "inactive_file", "active_file")
