@@ -47,7 +47,7 @@ class Host:
         self.served = ServedModel(local)
         self.chain = SimpleNamespace(running=0)
         self.gaps = SimpleNamespace(was_whole=True)
-        self.serving = SimpleNamespace(lacking="", obstacle=NO_REASON, replica=None)
+        self.serving = SimpleNamespace(unknown_architecture="", lacking="", obstacle=NO_REASON, replica=None)
         self._store = store
         self._fetcher = fetcher
         self._layers = layers
