@@ -54,9 +54,10 @@ from meshd.chain.reuse.leaders import LongPrefill
 from meshd.chain.reuse.prewarm import Prewarmer
 from meshd.chain.reuse.shared_prefill import SharedPrefills
 from meshd.chain.reuse.warm_routes import WarmRoute
+from meshd.chain.routing.cost import activation_bytes, head_layers, wire_s
 from meshd.chain.routing.offline_holders import explained
 from meshd.chain.routing.planner import PlannedRoute, Planner
-from meshd.chain.routing.splits import head_layers, serves_parts
+from meshd.chain.routing.splits import serves_parts
 from meshd.chain.steps import (
     RESERVE_TOKENS,
     gpu_chunk_rows,
@@ -513,9 +514,15 @@ class Entry:
                 guided=request.guided,
                 answers=bool(request.answers),
                 pictures=bool(request.pictures),
+                row_bytes=activation_bytes(spec),
             ),
             now=began,
-            speculation=Speculation(drafts, self._pipelines, self._row_costs),
+            speculation=Speculation(
+                drafts,
+                self._pipelines,
+                self._row_costs,
+                wire_s(parts.roster.directory, planned.hops, activation_bytes(spec)),
+            ),
             chunk_rows=chunk_rows,
             window_rows=window_rows,
             context=lambda: self.context_length(spec),

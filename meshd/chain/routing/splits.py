@@ -14,7 +14,6 @@ from itertools import accumulate, pairwise
 from typing import Final
 
 from meshd.chain.routing.cost import ADVERTISED_TOLERANCE, MIN_RELATIVE_SPEED, Pace, RequestShape, RouteCost, route_cost
-from meshd.chain.routing.cost import head_layers as head_layers  # noqa: PLC0414 - entry.py imports it from here
 from meshd.chain.routing.draft_plan import speculative_token_s
 from meshd.directory import Directory, Member
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route, Stride, boundaries_of
