@@ -67,6 +67,7 @@ class LinkTiming:
 
     watched_ping_s: float = 0.25
     idle_ping_s: float = 2.0
+    superseded_ping_s: float = 10.0
     watched_stuck_s: float = 0.6
     idle_stuck_s: float = 1.5
     watched_silence_s: float = 10.0
@@ -203,9 +204,13 @@ class PeerLink:
     def _is_watched(self) -> bool:
         if self._watchers:
             return True
-        newest = next((link for link in reversed(self.siblings) if link.usable), None)
-        is_in_use = self is newest or self.streams > 0
-        return is_in_use and any(link._watchers for link in self.siblings)
+        return not self._is_superseded and any(link._watchers for link in self.siblings)
+
+    @property
+    def _is_superseded(self) -> bool:
+        """Whether this connection has no streams, and new ones would use another connection."""
+        newest = next((link for link in reversed(self.siblings) if link.usable), self)
+        return self is not newest and not self.streams
 
     def _hurry_pings(self) -> None:
         """Wake the ping task of each connection to this peer that has become watched since its last ping."""
@@ -340,7 +345,8 @@ class PeerLink:
             watched = self._is_watched
             self._pings_fast = watched
             self._hurry_pings()
-            interval_s = self._timing.watched_ping_s if watched else self._timing.idle_ping_s
+            unwatched_s = self._timing.superseded_ping_s if self._is_superseded else self._timing.idle_ping_s
+            interval_s = self._timing.watched_ping_s if watched else unwatched_s
             asked_at = trio.current_time()
             with trio.move_on_at(next_tick(interval_s)):
                 await self._ping_wakeup.park()
