@@ -118,6 +118,8 @@ docs: .venv/gguf ## regenerate the tables and charts of the manual (takes minute
 
 pin: .venv/ready ## move the pin of llama.cpp to BINDINGS and RELEASE, and run its checks
 	$(BIN)/python -m tests.move_pin $(BINDINGS) $(RELEASE)
+	$(MAKE) .venv/gguf
+	$(BIN)/python -c "from tests.move_pin import record_signature; record_signature()"
 	$(MAKE) test TESTS="tests/install tests/inference/llama tests/chain/copies tests/room/models/test_gguf.py"
 	$(BIN)/python -m tests.docs.architectures
 	$(MAKE) soak TESTS=tests/room/models/test_architectures.py

@@ -11,7 +11,7 @@ import sys
 import tarfile
 from pathlib import Path
 
-from meshd.inference.llama_engine.location import RELEASE
+from meshd.inference.llama_engine.location import RELEASE, VERSION
 from meshd.install import archives, bootstrap, downloads, llama, release_hashes, trial
 from meshd.install.bootstrap import InstallFailed
 
@@ -62,7 +62,7 @@ def moved(root, bindings, named):
         *(("meshd/install/archives.py", *edit) for edit in hash_edits(release)),
         ("meshd/install/llama.py", f'"{llama.VERSION}"', f'"{bindings}"'),
         ("meshd/install/llama.py", llama.SOURCE.sha256, hashlib.sha256(source).hexdigest()),
-        ("meshd/install/trial.py", f'"{trial.VERSION}"', f'"{version}"'),
+        ("meshd/inference/llama_engine/location.py", f'"{VERSION}"', f'"{version}"'),
     ]
     texts = {name: (root / name).read_text(encoding="utf-8") for name, _, _ in edits}
     for name, old, new in edits:
@@ -70,6 +70,14 @@ def moved(root, bindings, named):
             raise InstallFailed(f"{name} no longer has {old}")
         texts[name] = texts[name].replace(old, new)
     return texts
+
+
+def record_signature():
+    """Write the installed pin's signature into the source. `make pin` calls this after it has installed the new pin."""
+    from meshd.inference.llama_engine.conformance.signature import probe_signature
+
+    path = Path(trial.__file__)
+    path.write_text(path.read_text(encoding="utf-8").replace(trial.SIGNATURE, probe_signature()), encoding="utf-8")
 
 
 def main(arguments):

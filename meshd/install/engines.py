@@ -379,7 +379,8 @@ def _working_gpus(folder: Path | None) -> int | None:
     if folder is None or not llama.has_bindings():
         return None
     try:
-        trial = llama.try_library(folder, bindings=True)
+        is_pinned = folder == location.pinned_folder()
+        trial = llama.try_library(folder, bindings=True, kind="official" if is_pinned else "unpinned")
     except InstallFailed as failed:
         note(f"the llama.cpp in {folder} does not work: {failed}")
         return None

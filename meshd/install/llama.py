@@ -16,7 +16,7 @@ import zipfile
 from collections.abc import Iterator, Mapping, Sequence
 from importlib import metadata
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal, TypeAlias
 
 from meshd.inference.llama_engine import location
 from meshd.install import archives, bootstrap, shell, source_build, wheel
@@ -37,6 +37,9 @@ OPENMP_PROVIDER: Final = (
     "scikit-learn==1.7.2"
 )
 _PYTHON: Final = Path(sys.executable)
+
+BuildKind: TypeAlias = Literal["official", "unofficial", "unpinned"]
+"""The pinned llama.cpp as its makers published it, another build that claims to be that release, or any library."""
 
 
 class DependencyMissing(InstallFailed):
@@ -68,9 +71,15 @@ def has_bindings() -> bool:
     return [each.version for each in metadata.distributions(name=PACKAGE)][:1] == [VERSION]
 
 
-def try_library(folder: Path, *, bindings: bool) -> Trial:
+def try_library(folder: Path, *, bindings: bool, kind: BuildKind = "official") -> Trial:
     """Test-load the llama.cpp library in ``folder`` in a subprocess. Raises TrialFailed."""
-    command = [sys.executable, *archives.TEST_LOAD_ARGS, str(folder), *(["--bindings"] if bindings else [])]
+    command = [
+        sys.executable,
+        *archives.TEST_LOAD_ARGS,
+        str(folder),
+        f"--{kind}",
+        *(["--bindings"] if bindings else []),
+    ]
     return archives.read_trial(shell.run(command, timeout_s=archives.TRIAL_LOAD_S), folder)
 
 
@@ -93,21 +102,28 @@ def unpack_checked(
 
     ``bindings`` is a wheel of the Python bindings. By default they come from the package index.
     """
+    kind = _kind_of(archive) if target == location.unpacked_folder() else "unpinned"
     with scratch() as place:
         folder = place / "library"
         for file in archive.files:
             archives.unpack(cache.folder / file.sha256, folder)
-        trial = _try_with_openmp(folder, openmp)
+        trial = _try_with_openmp(folder, openmp, kind)
         if archive.gpu:
             trial.require_gpu()
         replaces_compiled = target == location.unpacked_folder() and location.compiled_folder()
         if not has_bindings() or replaces_compiled:
             _install_bindings(bindings)
-        report_losses(try_library(folder, bindings=True))
+        report_losses(try_library(folder, bindings=True, kind=kind))
         (folder / ORIGIN_FILE).write_text(json.dumps(archive.origin()), encoding="utf-8")
         if target.exists():
             target.rename(place / "former")  # Renaming lets a running engine keep its open files.
         folder.rename(target)
+
+
+def _kind_of(archive: Archive) -> BuildKind:
+    """Return whether an archive of the pinned release is official. One without a recorded hash is known by its name."""
+    known = {file.sha256 or file.name for file in archives.all_files()}
+    return "official" if all(known & {file.sha256, file.name} for file in archive.files) else "unofficial"
 
 
 def report_losses(trial: Trial) -> None:
@@ -118,10 +134,10 @@ def report_losses(trial: Trial) -> None:
 
 def install_for(folder: Path) -> bool:
     """Install the bindings for a user-supplied library in ``folder``. Return False if already installed."""
-    try_library(folder, bindings=False)
+    try_library(folder, bindings=False, kind="unpinned")
     if missing := not has_bindings():
         _install_bindings(None)
-    report_losses(try_library(folder, bindings=True))
+    report_losses(try_library(folder, bindings=True, kind="unpinned"))
     return missing
 
 
@@ -129,7 +145,7 @@ def install_compiled(built: Path, *, openmp: Path | None = None) -> None:
     """Install a wheel of the bindings that holds a compiled library."""
     with scratch() as place:
         archives.unpack(built, place)
-        _try_with_openmp(place, openmp)
+        _try_with_openmp(place, openmp, "unofficial")
         _install_wheel(built, "llama.cpp")
         if (folder := location.compiled_folder()) and (place / OPENMP).exists():
             shutil.copy(place / OPENMP, folder)
@@ -209,25 +225,25 @@ def bindings_wheel(place: Path) -> Path:
     return path
 
 
-def _try_with_openmp(folder: Path, openmp: Path | None) -> Trial:
+def _try_with_openmp(folder: Path, openmp: Path | None, kind: BuildKind) -> Trial:
     """Test-load the llama.cpp library in ``folder``.
 
     If the system lacks the OpenMP runtime, a copy is placed next to the library, because installing it system-wide
     needs root.
     """
     try:
-        return try_library(folder, bindings=False)
+        return try_library(folder, bindings=False, kind=kind)
     except InstallFailed as failed:
         if OPENMP not in str(failed):
             raise
     if openmp is not None:
         shutil.copy(openmp, folder / OPENMP)
         with contextlib.suppress(InstallFailed):  # The supplied runtime may need a newer C library.
-            return try_library(folder, bindings=False)
+            return try_library(folder, bindings=False, kind=kind)
     note(f"this system lacks {OPENMP}; taking the one in the wheel of {OPENMP_PROVIDER}")
     with scratch() as place:
         (folder / OPENMP).write_bytes(openmp_runtime(place))
-    return try_library(folder, bindings=False)
+    return try_library(folder, bindings=False, kind=kind)
 
 
 def openmp_runtime(place: Path, flags: Sequence[str] = ()) -> bytes:

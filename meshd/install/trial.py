@@ -1,13 +1,15 @@
-"""Test-loads a llama.cpp library: ``python -m meshd.install.trial FOLDER [--bindings]``.
+"""Test-loads a llama.cpp library: ``python -m meshd.install.trial FOLDER [--bindings] [--KIND]``.
 
 This runs in a separate process, because a library built for another CPU crashes with an illegal instruction. It runs a
 computation on the CPU and each GPU, and prints how many GPUs work and why the others fail. Without ``--bindings`` it
 needs only the standard library.
+
+``KIND`` is a `llama.BuildKind`. An unpinned library must pass the conformance check. Any other will count as the pin, so
+it must have that version, and an unofficial build must also have the pin's graph and state format for a tiny model.
 """
 
 from __future__ import annotations
 
-import ctypes
 import importlib
 import os
 import sys
@@ -19,26 +21,44 @@ from meshd.errors import EngineFailed
 from meshd.inference.gpu_trial import TRIAL_S, cause_in, gpus_in
 from meshd.inference.llama_engine import devices
 from meshd.inference.llama_engine.gpu import device_trial
+from meshd.inference.llama_engine.location import VERSION
 from meshd.install import shell
 from meshd.system.python import module_command
 
-# A library must report this version, which is that of the pinned llama.cpp release (`location.RELEASE`).
-VERSION: Final = "1.0.0"
+# The pinned release gives this result for `signature.probe_signature`.
+SIGNATURE: Final = "def1af691534676155202d06"
+_OTHER_LIBRARIES: Final = "`meshd install gguf --llama` takes other builds"
 
 
-def check_cpu() -> None:
+def check_cpu(*, pinned: bool) -> None:
     """Load the library and run a test computation on the CPU. Exit with the reason on failure."""
-    *_, llama = [devices.shared_library(name) for name in ("ggml-base", "ggml", "llama")]
-    if not hasattr(llama, "llama_version"):
-        sys.exit(f"it lacks llama_version, so it is not llama.cpp {VERSION}")
-    llama.llama_version.restype = ctypes.c_char_p
-    version = llama.llama_version().decode()
-    if version.partition("-")[0] != VERSION:
-        sys.exit(f"it is llama.cpp {version}, and meshd needs {VERSION}")
+    version = devices.library_version()
+    if not version:
+        sys.exit(f"it lacks llama_version, so it is older than llama.cpp {VERSION}")
+    if pinned and version != VERSION:
+        sys.exit(f"it is llama.cpp {version}, and meshd needs {VERSION}; {_OTHER_LIBRARIES}")
     try:
         device_trial.check(devices.processor())
     except EngineFailed as error:
         sys.exit(error.message)
+
+
+def check_conformance(folder: Path) -> None:
+    """Print the features that the library lacks. Exit with the reason if it is refused."""
+    from meshd.inference.llama_engine.conformance.verdict import check  # noqa: PLC0415  # This needs meshd's dependencies.
+
+    verdict = check(folder)
+    if verdict.refusal:
+        sys.exit(verdict.refusal)
+    sys.stdout.writelines(f"\nlost={warning}\n" for warning in verdict.warnings)
+
+
+def check_signature() -> None:
+    """Exit with the reason if the library is a modified build of the pinned release."""
+    from meshd.inference.llama_engine.conformance.signature import probe_signature  # noqa: PLC0415  # This needs the bindings.
+
+    if probe_signature() != SIGNATURE:
+        sys.exit(f"its graphs or saved states differ from those of llama.cpp {VERSION}; {_OTHER_LIBRARIES}")
 
 
 def gpu_faults() -> Iterator[str]:
@@ -61,9 +81,14 @@ def _cause(done: shell.CommandResult) -> str:
 
 if __name__ == "__main__":
     os.environ["LLAMA_CPP_LIB_PATH"] = str(Path(sys.argv[1]).absolute())
-    check_cpu()
-    if "--bindings" in sys.argv:  # Importing the bindings checks that the library exports every function.
-        importlib.import_module("meshd.inference.llama_engine.bindings")
+    check_cpu(pinned="--unpinned" not in sys.argv)
+    if "--bindings" in sys.argv:
+        if "--unpinned" in sys.argv:
+            check_conformance(Path(sys.argv[1]))
+        elif "--unofficial" in sys.argv:
+            check_signature()
+        else:  # Importing the bindings checks that the library exports every function.
+            importlib.import_module("meshd.inference.llama_engine.bindings")
     faults = list(gpu_faults())
     sys.stdout.write(f"\ngpus={faults.count('')}\n")
     sys.stdout.writelines(f"fault={fault}\n" for fault in faults if fault)

@@ -7,6 +7,7 @@ import zipfile
 
 import pytest
 
+from meshd.inference.llama_engine import location
 from meshd.inference.llama_engine.kernels.choice import choose_kernels
 from tests.devices.machines.pi import Pi
 from tests.devices.supplies.cache import cached, llama_source, run
@@ -28,15 +29,17 @@ def _packages(folder, wheels, archive, bindings):
 
 
 @pytest.fixture(scope="module")
-def variables():
+def variables(tmp_path_factory):
     """Return the environment in which a Pi's Python finds this checkout, its dependencies and llama.cpp."""
     pi = Pi(5)
     wheels = sorted(path for path in pi.wheels if path.suffix == ".whl")
     folder = _packages(wheels, pi.archive, llama_source().parents[1] / "llama_cpp")
+    site = tmp_path_factory.mktemp("pi") / "site-packages"
+    (site / location.FOLDER).mkdir(parents=True)
+    (site / location.FOLDER / location.UNPACKED).symlink_to(folder)
     return {
-        "PYTHONPATH": f"{ROOT}:{folder}",
+        "PYTHONPATH": f"{ROOT}:{folder}:{site}",
         "PYTHONPYCACHEPREFIX": folder / "bytecode",
-        "LLAMA_CPP_LIB_PATH": folder,
     }
 
 

@@ -133,7 +133,7 @@ class Device:
             raise InstallFailed(reason)
         return InstalledEngine(engine, "otherwise")
 
-    def _try(self, folder, bindings):
+    def _try(self, folder, bindings, kind):
         text = (folder / "libllama.so").read_text()
         if text == "crashes" or (text == OPENMP and not (folder / OPENMP).exists()):
             raise TrialFailed(text)

@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import msgpack
 
-from meshd.errors import ModelRefused
+from meshd.inference.llama_engine.conformance.assumptions import Feature
+from meshd.inference.llama_engine.conformance.comparison import ModelComparison
+from meshd.inference.llama_engine.conformance.verdict import own_verdict, require_feature
 from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.worker.calls import messages
 from meshd.inference.worker.process import serve
@@ -59,6 +61,7 @@ def load(
     config: messages.WorkerConfig, progress: Callable[[float], None]
 ) -> tuple[LlamaStage | LlamaEmbedder, messages.Loaded]:
     """Load the configured model, as an embedder if it is an embedding model and otherwise as a pipeline stage."""
+    own_verdict()  # A refused library must be reported before the bindings fail on it.
     if (spec := embedder_in(Path(config.folder))) is None:
         return _load_stage(config, progress)
     from meshd.inference.llama_engine.embedder import LlamaEmbedder  # noqa: PLC0415  # numpy is slow to import.
@@ -73,20 +76,24 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         from meshd.inference.llama_engine.kernels.choice import choose_kernels  # noqa: PLC0415  # numpy is slow to import.
         from meshd.inference.llama_engine.kernels.on_demand import KernelCompiler  # noqa: PLC0415  # numpy is slow to import.
         from meshd.inference.llama_engine.kv.value_types import KV_BY_NAME  # noqa: PLC0415  # numpy is slow to import.
-        from meshd.inference.llama_engine.library import VERSION, filter_warnings  # noqa: PLC0415  # numpy is slow to import.
+        from meshd.inference.llama_engine.library import engine_version, filter_warnings  # noqa: PLC0415  # numpy is slow to import.
         from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # numpy is slow to import.
 
     def reading(part: float) -> None:
         progress(_READ_PROGRESS_FRACTION * part)
 
+    facts = read_facts(Path(config.folder))
+    checks = PassedChecks(Path(config.folder).parent)
+    comparison = ModelComparison(Path(config.folder), config.digest, checks, progress)
+    deviation = comparison.deviation(config.kv_type)
+    comparison.confirm_sharding(facts.survey, deviation)
     choice = choose_kernels(
         config.kernels, config.gpu, KernelCompiler(sys.stderr.write, progress, offline=config.offline)
     )
     packed = _packed_ahead.get(choice.name)
     _packed_ahead.clear()
     disk = _disk_weights(config, choice.kernels, reading) if config.from_disk else None
-    checks = PassedChecks(Path(config.folder).parent)
-    fallback = "fallback", config.digest, config.kv_type, choice.name
+    fallback = "fallback", config.digest, config.kv_type, choice.name, engine_version()
     stage = LlamaStage(
         Path(config.folder),
         config.layers,
@@ -100,6 +107,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         draft_head=bool(config.draft_head_leaves),
         kernels=choice.kernels,
         known_inexact=[_LATE_FALLBACK] if checks.has(*fallback) else [],
+        deviation=deviation,
         packing_threads=device.cores() if config.adapts else config.threads,
         packed=packed,
         disk=disk,
@@ -114,9 +122,8 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         calibration = calibrate(stage, checks, config.digest, config.missed_share)
     if disk:
         disk.use_system_cache()
-    warnings = [*calibration.warnings, *stage.loading_warnings]
+    warnings = [*own_verdict().warnings, *deviation.warnings, *calibration.warnings, *stage.loading_warnings]
     warnings += filter_warnings() if config.gpus else choice.warnings(stage.inexact)
-    facts = read_facts(Path(config.folder))
     is_inexact = quirks_of(facts.values).inexact
     if is_inexact:
         warnings.append(f"the rounding of {facts.architecture} depends on the batch: a failover may change tokens")
@@ -133,7 +140,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         snapshot_bytes=sum(size for _, size in stage.sizes(stage.layers)) if stage.layout else 0,
         pairs=stage.pairs,
         warnings=tuple(warnings),
-        version=VERSION,
+        version=engine_version(),
         build=stage.build,
         kernels=choice.name,
         kv_type=config.kv_type,
@@ -146,11 +153,9 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
 def _disk_weights(
     config: messages.WorkerConfig, kernels: Kernels | None, progress: Callable[[float], None]
 ) -> WeightStreamer:
-    from meshd.inference.llama_engine.ggml import tensors_are_known  # noqa: PLC0415  # numpy is slow to import.
     from meshd.inference.llama_engine.weights.from_disk.streamer import DiskNotes, WeightStreamer  # noqa: PLC0415  # numpy is slow to import.
 
-    if not tensors_are_known():
-        raise ModelRefused("this build of llama.cpp cannot run layers from the disk; `meshd install` installs one")
+    require_feature(Feature.STREAMING)
     notes = msgpack.decode(config.notes, type=DiskNotes) if config.notes else DiskNotes()
     most_held_bytes = max(config.private_budget_bytes or 0, _MIN_RESIDENT_BUDGET_BYTES)
     return WeightStreamer(

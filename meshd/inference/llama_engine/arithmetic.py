@@ -11,7 +11,7 @@ import contextlib
 import ctypes
 import functools
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 import numpy as np
@@ -20,6 +20,7 @@ from meshd.inference.engine import NONDETERMINISTIC_ARITH_PREFIX
 from meshd.inference.llama_engine.devices import ArenaOptions
 from meshd.inference.llama_engine.ggml import F16, F32, CpuBackend, function
 from meshd.inference.llama_engine.library import describe
+from meshd.inference.llama_engine.location import RELEASE
 from meshd.models.gguf.tensor_types import TYPES
 
 _ADDRESS, _INT, _INT64, _FLOAT = ctypes.c_void_p, ctypes.c_int, ctypes.c_int64, ctypes.c_float
@@ -33,11 +34,19 @@ _ROWS: Final = 64
 # The fingerprint hashes the results of these ggml operators, and of matmuls with the weight types below.
 _SAMPLE_UNARY_OPS: Final = ("silu", "gelu", "sigmoid", "tanh", "exp", "softplus", "soft_max")
 _SAMPLE_WEIGHT_TYPES: Final = ("F16", "Q8_0", "Q4_K", "Q6_K")
+# Released nodes compute the graphs of this llama.cpp, and their fingerprints do not mention it.
+_IMPLIED_RELEASE: Final = "b12651"
 
 
 def name_of(*facts: object) -> str:
     """Return a short hash of values that have a stable ``repr``."""
     return hashlib.sha256(repr(facts).encode()).hexdigest()[:12]
+
+
+def kernels_name(fingerprints: Iterable[object], graph: str) -> str:
+    """Return the hash that identifies meshd's kernels computing ``graph``, which is "" for the pinned library's."""
+    source = graph or RELEASE
+    return name_of(*fingerprints) if source == _IMPLIED_RELEASE else name_of(*fingerprints, source)
 
 
 def library_name(*facts: object) -> str:

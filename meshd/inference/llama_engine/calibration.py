@@ -11,7 +11,6 @@ import numpy as np
 
 from meshd.inference.llama_engine.devices import unused_features
 from meshd.inference.llama_engine.ggml import Array
-from meshd.inference.llama_engine.kv.head_major import buffers_are_known
 from meshd.inference.llama_engine.kv.pool import PASS_ROWS
 from meshd.inference.llama_engine.kv.states import LlamaState
 from meshd.inference.llama_engine.library import describe
@@ -36,9 +35,6 @@ _DISK_TIMING_S: Final = 1.0
 _BULK_ROWS: Final = 512
 # If one prefill block takes longer than this, the large batch is not timed, because that could take half a minute.
 _SLOW_BLOCK_MS: Final = 3000.0
-_UNKNOWN_BUILD_MESSAGE: Final = "this build of llama.cpp has internals that meshd does not support"
-# Warnings about an unsupported llama.cpp build end with this advice.
-_REMEDY: Final = "`meshd install` installs the right one"
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,10 +189,6 @@ def _fallbacks(stage: LlamaStage) -> list[str]:
     warnings = []
     if stage.answer_rows == 1:
         warnings.append("llama.cpp rounds differently in batches: responses are decoded one row at a time")
-    if not (stage.mode.own_graphs or stage.gpu_model):
-        warnings.append(f"{_UNKNOWN_BUILD_MESSAGE} (tensors): batches and long conversations are slower; {_REMEDY}")
-    if not (buffers_are_known() or stage.gpu_model):
-        warnings.append(f"{_UNKNOWN_BUILD_MESSAGE} (buffers): long conversations are slower; {_REMEDY}")
     if stage.plan.window and not stage.windows(stage.layers):
         warnings.append(
             "this model's sliding windows keep all tokens here, so the context is shorter than `meshd plan` says"

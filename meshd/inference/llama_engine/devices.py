@@ -75,6 +75,15 @@ def shared_library(name: str) -> ctypes.CDLL:
     return ctypes.CDLL(str(versioned[0] if is_linked else library_file(folder, name)))
 
 
+def library_version() -> str:
+    """Load llama.cpp and return its version without a suffix such as ``-dev``, or "" if it is too old to report one."""
+    *_, llama = [shared_library(name) for name in ("ggml-base", "ggml", "llama")]
+    if not hasattr(llama, "llama_version"):
+        return ""
+    llama.llama_version.restype = ctypes.c_char_p
+    return str(llama.llama_version().decode().partition("-")[0])
+
+
 @functools.cache
 def load_backends() -> None:
     """Initialise llama.cpp with only its CPU backend. Raises EngineFailed.
@@ -181,7 +190,8 @@ def gpus() -> Iterator[tuple[Gpu, ctypes.c_void_p]]:
         yield Gpu(name, backend, model, _free_bytes(handle), integrated=kind == _INTEGRATED or backend == "mps"), handle
 
 
-def _properties(handle: ctypes.c_void_p) -> _Properties:
+def properties_of(handle: ctypes.c_void_p) -> _Properties:
+    """Return a device's name, kind, memory and capabilities."""
     properties = _Properties()
     backend_call("dev_get_props", None, handle, ctypes.byref(properties))
     return properties
@@ -189,12 +199,12 @@ def _properties(handle: ctypes.c_void_p) -> _Properties:
 
 def maps_host_memory(handle: ctypes.c_void_p) -> bool:
     """Whether a device can compute directly on host memory without copying it, as Metal does."""
-    return bool(_properties(handle).abilities[_MAPS_HOST_MEMORY])
+    return bool(properties_of(handle).abilities[_MAPS_HOST_MEMORY])
 
 
 def _free_bytes(handle: ctypes.c_void_p) -> int:
     """Return a GPU's free bytes as its backend reports them, or as the card's driver does if that is less."""
-    properties = _properties(handle)
+    properties = properties_of(handle)
     is_card = properties.kind == _DEDICATED and properties.bus_id
     left = nvml.free_bytes(properties.bus_id) if is_card else None
     return int(properties.free if left is None else min(properties.free, left))

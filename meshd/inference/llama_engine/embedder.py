@@ -25,10 +25,17 @@ import numpy as np
 from meshd.errors import BadTensor, ContextLengthExceeded, EngineFailed, ModelRefused
 from meshd.inference.llama_engine import arithmetic
 from meshd.inference.llama_engine.bindings import lib
+from meshd.inference.llama_engine.conformance.verdict import own_verdict
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.gpu.split import GpuSplit
 from meshd.inference.llama_engine.graph.relative_bias import RelativeBias
-from meshd.inference.llama_engine.library import VERSION, Model, dequantize, process_batch, used_features
+from meshd.inference.llama_engine.library import (
+    Model,
+    dequantize,
+    engine_version,
+    process_batch,
+    used_features,
+)
 from meshd.inference.llama_engine.weights.reader import WeightReader
 from meshd.inference.llama_engine.weights.slices import slice_of
 from meshd.inference.pooling import TokenInput, probe_inputs
@@ -141,8 +148,8 @@ class LlamaEmbedder:
             layer_ms_1=layer_ms,
             layer_ms_64=layer_ms * 64,
             private_bytes=0,
-            warnings=self._warnings,
-            version=VERSION,
+            warnings=(*own_verdict().warnings, *self._warnings),
+            version=engine_version(),
             build=gpu_model or " ".join(used_features()),
             kernels=messages.LIBRARY_KERNELS,
             pools=True,

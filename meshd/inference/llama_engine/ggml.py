@@ -1,13 +1,16 @@
 """ctypes bindings for ggml's tensors, graphs and CPU backend.
 
 The tensor struct is public in ggml.h, but most fields have no accessors. It is therefore mirrored here, and
-`tensors_are_known` checks at run time that the loaded build matches. Failures raise EngineFailed.
+the conformance check refuses a build that does not match. Failures raise EngineFailed.
 """
 
 from __future__ import annotations
 
 import ctypes
 import functools
+import mmap
+import os
+import re
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -25,11 +28,12 @@ F32, F16, Q8_0 = 0, 1, 8
 INPUT: Final = 1  # This is ggml's tensor flag for a graph input.
 COMPUTE: Final = 16  # ggml computes only the graph nodes that have this tensor flag.
 VIEW_OPERATORS: Final = ("VIEW", "PERMUTE", "RESHAPE", "TRANSPOSE")  # These operators do no computation.
+NO_OPERATOR: Final = -1  # No graph node has this operator.
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 _ABORT_CALLBACK: Final = ctypes.CFUNCTYPE(ctypes.c_bool, _ADDRESS)
 _CPU: Final = 0  # This is a value of ``ggml_backend_dev_type``.
-_OPERATOR_COUNT: Final = 101  # The pinned llama.cpp release has this many operators.
+_OPERATOR_NAME: Final = re.compile(rb"[A-Z]\w*")
 
 
 class GgmlTensor(ctypes.Structure):
@@ -104,32 +108,52 @@ def _arena(size: int) -> int:
     return function("init", _ADDRESS, ArenaOptions)(ArenaOptions(size, None, True))
 
 
-@functools.cache
-def operator(name: str) -> int:
-    """Return ggml's enum value for an operator name such as ``MUL_MAT``."""
-    name_of = function("op_name", ctypes.c_char_p, ctypes.c_int)
-    return next(number for number in range(_OPERATOR_COUNT) if name_of(number) == name.encode())
+def is_readable(begin: int, end: int) -> bool:
+    """Whether this process can read the memory between two addresses.
+
+    One byte of each page is written to a pipe, because a system call returns an error for a bad address, while a
+    direct read would crash.
+    """
+    reader, writer = os.pipe()
+    try:
+        for address in (*range(begin, end, mmap.PAGESIZE), end - 1):
+            os.write(writer, (ctypes.c_char * 1).from_address(address))
+            os.read(reader, 1)
+    except OSError:
+        return False
+    finally:
+        os.close(reader)
+        os.close(writer)
+    return True
 
 
 @functools.cache
-def tensors_are_known() -> bool:
-    """Whether the loaded ggml has the tensor struct layout (`GgmlTensor`) and the `COMPUTE` flag that meshd expects."""
-    arena = _arena(1 << 20)
-    matrix = function("new_tensor_2d", _ADDRESS, _ADDRESS, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
-    left, right = (matrix(arena, F32, 8, rows) for rows in (3, 5))
-    address = function("mul_mat", _ADDRESS, _ADDRESS, _ADDRESS, _ADDRESS)(arena, left, right)
-    graph = function("new_graph", _ADDRESS, _ADDRESS)(arena)
-    function("build_forward_expand", None, _ADDRESS, _ADDRESS)(graph, address)
-    node, overhead = GgmlTensor.from_address(address), function("tensor_overhead", _SIZE)()
-    known = (
-        (node.ne[:], node.nb[1], node.src[:3], node.flags) == ([3, 5, 1, 1], 12, [left, right, None], COMPUTE)
-        and node.op == operator("MUL_MAT")
-        and function("get_name", _ADDRESS, _ADDRESS)(address) == address + GgmlTensor.name.offset
-        and address - right == overhead
-        and overhead - ctypes.sizeof(GgmlTensor) <= 32  # The difference is ggml's object header.
-    )
-    function("free", None, _ADDRESS)(arena)
-    return bool(known)
+def operator(name: str, family: str = "op") -> int:
+    """Return ggml's enum value for an operator name such as ``MUL_MAT``, or `NO_OPERATOR` if this build lacks it.
+
+    ``family`` may also be ``unary_op`` or ``glu_op``, whose functions have their own numbers.
+    """
+    number = 0
+    while found := _operator_name(family, number):
+        if found == name:
+            return number
+        number += 1
+    return NO_OPERATOR
+
+
+@functools.cache
+def _operator_name(family: str, number: int) -> str:
+    """Return an entry of ggml's table of names, or "" after its end, which ggml neither reports nor checks."""
+    address = function(f"{family}_name", _ADDRESS, ctypes.c_int)(number)
+    if not address or not _is_page_readable(address // mmap.PAGESIZE):
+        return ""
+    name = ctypes.string_at(address)
+    return name.decode() if _OPERATOR_NAME.fullmatch(name) else ""
+
+
+@functools.cache
+def _is_page_readable(page: int) -> bool:
+    return page > 0 and is_readable(page * mmap.PAGESIZE, page * mmap.PAGESIZE + 1)
 
 
 class Graph:
@@ -153,7 +177,7 @@ def _cpu_function(name: str, result: Any, *arguments: Any) -> Any:
     return ctypes.CFUNCTYPE(result, *arguments)(address)
 
 
-class _PoolOptions(ctypes.Structure):
+class PoolOptions(ctypes.Structure):
     """The options of a thread pool: ``struct ggml_threadpool_params``.
 
     Zero values select no CPU affinity, normal priority, and no polling between graphs.
@@ -180,7 +204,7 @@ class ThreadPool:
     def of(self, threads: int) -> int:
         """Return the handle of a ggml thread pool with at least ``threads`` threads."""
         if threads > self._threads:
-            options = _PoolOptions(n_threads=threads)
+            options = PoolOptions(n_threads=threads)
             self._handles.append(_cpu_function("threadpool_new", _ADDRESS, _ADDRESS)(ctypes.addressof(options)))
             self._threads = threads
         return self._handles[-1]

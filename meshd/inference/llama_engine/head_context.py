@@ -105,6 +105,8 @@ class _HeadProgram:
             steps += products or [node]
         self.graph = Graph(steps)
         named = {node.name: node for node in nodes}
+        if _NEXT_HIDDEN not in named:
+            raise EngineFailed(f"llama.cpp's graph has no {_NEXT_HIDDEN.decode()}")
         self.logits = named[LOGITS.encode()].rows()
         self.hidden = named[_NEXT_HIDDEN].rows()
 

@@ -25,6 +25,9 @@ import numpy as np
 from meshd import system
 from meshd.errors import EngineFailed, ModelRefused
 from meshd.inference.llama_engine.bindings import lib
+from meshd.inference.llama_engine.conformance.assumptions import Feature
+from meshd.inference.llama_engine.conformance.identity import unpinned_identity
+from meshd.inference.llama_engine.conformance.verdict import own_verdict, require_feature, supports
 from meshd.inference.llama_engine.devices import backend_call, gpu_named, load_backends, shared_library
 from meshd.inference.llama_engine.ggml import (
     F32,
@@ -34,7 +37,6 @@ from meshd.inference.llama_engine.ggml import (
     GgmlTensor,
     ThreadPool,
     function,
-    tensors_are_known,
 )
 from meshd.inference.llama_engine.gpu.split import GpuSplit
 from meshd.inference.llama_engine.graph.node_limit import raise_graph_node_limit
@@ -42,12 +44,12 @@ from meshd.inference.llama_engine.graph.passes import Evaluator, GraphPart, Pass
 from meshd.inference.llama_engine.graph.program import Program
 from meshd.inference.llama_engine.graph.runner import GraphRunner, Rules
 from meshd.inference.llama_engine.graph.tap import GraphTap
-from meshd.inference.llama_engine.kernels.native import Kernels, kernels_for
+from meshd.inference.llama_engine.kernels.native import kernels_for
 from meshd.inference.llama_engine.kernels.node_filter import NodeFilter
 from meshd.inference.llama_engine.kv.state_map import StateMap
 from meshd.inference.llama_engine.kv.window_cache import WindowCache
 from meshd.inference.llama_engine.library_log import ABORT_CALLBACK, LOG_CALLBACK, last_error, unlogged, watching_gpu
-from meshd.inference.llama_engine.weights.loading import ModelWeights, loading_warnings, rescale_attention
+from meshd.inference.llama_engine.weights.loading import ModelWeights, rescale_attention
 from meshd.inference.llama_engine.weights.slices import GgufSlice
 from meshd.models.files import disk_errors
 from meshd.models.gguf.tensor_types import BLOCKS
@@ -86,17 +88,15 @@ class _Override(ctypes.Structure):
 
 
 @functools.cache
-def _traits(kind: int) -> Any:
+def traits_of(kind: int) -> Any:
+    """Return ggml's description of a tensor type."""
     return function("get_type_traits", ctypes.POINTER(_Traits), ctypes.c_int)(kind).contents
 
 
 def dequantize(data: bytes, kind: IntEnum) -> Array:
     """Dequantise blocks to float32. Matches the ``gguf`` package, but is several times as fast."""
     values, size = BLOCKS[kind]
-    traits = _traits(int(kind))
-    # Fall back to the slower Python dequantiser if this llama.cpp version has another struct layout, or cannot
-    # dequantise the type.
-    if (traits.values, traits.size) != (values, size) or not traits.to_float:
+    if not (supports(Feature.DEQUANTISERS) and (traits := traits_of(int(kind))).to_float):
         return gguf.quants.dequantize(np.frombuffer(data, np.uint8), kind).astype(np.float32)
     out: Array = np.empty(len(data) // size * values, np.float32)
     traits.to_float(data, out.ctypes.data, len(out))
@@ -105,7 +105,8 @@ def dequantize(data: bytes, kind: IntEnum) -> Array:
 
 @functools.cache
 def start() -> None:
-    """Initialise llama.cpp, once per process."""
+    """Initialise llama.cpp, once per process. Raises ModelRefused if it fails a basic conformance check."""
+    own_verdict()
     # This variable would disable the rotation of q8 KV entries. The node would then misread the rotated entries that
     # its peers replicate to it.
     os.environ.pop("LLAMA_ATTN_ROT_DISABLE", None)
@@ -113,10 +114,15 @@ def start() -> None:
     load_backends()
 
 
+def engine_version() -> str:
+    """Return the bindings' version, followed by the library's identity unless it is the pinned one."""
+    return f"{VERSION}+{unpinned_identity()}" if unpinned_identity() else VERSION
+
+
 def describe() -> str:
     """Return llama.cpp's version and the CPU features that it uses."""
     start()
-    return f"{VERSION} {lib.llama_print_system_info().decode()}"
+    return f"{engine_version()} {lib.llama_print_system_info().decode()}"
 
 
 def used_features() -> list[str]:
@@ -124,17 +130,10 @@ def used_features() -> list[str]:
     return re.findall(r"(\w+) = 1", describe())
 
 
-def _filtering_kernels() -> Kernels:
-    """Return the kernel library that a `NodeFilter` needs. Raises EngineFailed with the reason if it is unavailable."""
-    if not tensors_are_known():
-        raise EngineFailed("they need another build of llama.cpp, which `meshd install` installs")
-    return kernels_for(used_features())
-
-
 def filter_warnings() -> list[str]:
     """Return a warning that the GPU is slower if the kernels for a `NodeFilter` cannot be loaded."""
     try:
-        _filtering_kernels()
+        kernels_for(used_features())
     except EngineFailed as error:
         return [f"without meshd's kernels, the GPU waits a few milliseconds for each token: {error.message}"]
     return []
@@ -162,11 +161,11 @@ class Model:
         options = lib.llama_model_default_params()
         self._divide(options, split or GpuSplit())
         options.use_extra_bufts, options.load_mtp = repacked, draft_head
-        self.warnings = loading_warnings()
-        self._allow_rotations: Callable[[], None] | None = None
+        self.warnings: list[str] = []
+        self._allow_rotations: Callable[[], None] = lambda: None
         with contextlib.ExitStack() as held:
             # GPU loads use one thread, because a GPU backend does not accept concurrent uploads.
-            if tensors_are_known():
+            if supports(Feature.MAPPED_WEIGHTS):
                 weights = ModelWeights(piece, packed_elsewhere=packed_elsewhere, lends=self._uses_card)
                 held.callback(weights.close)
                 self.handle = _load_in_place(weights, options, held, 1 if self.gpu_model else threads)
@@ -177,6 +176,7 @@ class Model:
             else:
                 self.handle = _load_a_copy(piece, options, held)
             if piece.attention_widths is not None:
+                require_feature(Feature.ATTENTION_SCALE)
                 rescale_attention(self.handle, *piece.attention_widths)
             self._held = held.pop_all()
         self.has_blocks_in_ram = 0 <= options.n_gpu_layers <= lib.llama_model_n_layer(self.handle)
@@ -209,8 +209,7 @@ class Model:
 
     def prepare_for_q8(self) -> None:
         """Prepare the model for contexts with a Q8_0 KV cache. Raises ModelRefused or MemoryError."""
-        if self._allow_rotations is None:
-            raise ModelRefused("a KV cache in q8 needs another build of llama.cpp, which `meshd install` installs")
+        require_feature(Feature.Q8_CACHE)
         if not flash_attention(Q8_0, self):
             raise ModelRefused(f"a KV cache in q8 needs flash attention, which crashes on {self.gpu_model}")
         self._allow_rotations()
@@ -335,7 +334,7 @@ class Context:
         options.cb_eval = self._callback = lib.ggml_backend_sched_eval_callback(self._evaluator.see)
         if runner is None:
             with contextlib.suppress(EngineFailed):  # `filter_warnings` reports this failure to the user.
-                node_filter.install(options, _filtering_kernels())
+                node_filter.install(options, kernels_for(used_features()))
         self._handle = lib.llama_init_from_model(model.handle, options)
         if not self._handle:
             raise MemoryError(f"no memory for the KV cache of {cells} tokens")

@@ -14,6 +14,8 @@ from typing import Final, NamedTuple
 
 RELEASE: Final = "b12651"
 """The llama.cpp release that the pinned Python bindings were written for."""
+VERSION: Final = "1.0.0"
+"""The version that this release reports."""
 
 # `meshd install` puts engine files in this subfolder of site-packages.
 FOLDER: Final = "meshd_engines"

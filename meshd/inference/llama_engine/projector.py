@@ -23,6 +23,8 @@ import numpy as np
 from meshd.errors import CallerError, EngineFailed, ModelRefused
 from meshd.inference.images import MAX_IMAGE_BYTES, MAX_TILE_ROWS, PictureLayout, PictureSpan, rotary_positions
 from meshd.inference.llama_engine.bindings import import_bound, lib
+from meshd.inference.llama_engine.conformance.assumptions import Feature
+from meshd.inference.llama_engine.conformance.verdict import require_feature
 from meshd.inference.llama_engine.library import load_model, start
 from meshd.inference.llama_engine.library_log import LOG_CALLBACK, last_error
 from meshd.inference.text.messages import Pixels, Projected
@@ -145,6 +147,7 @@ def import_mtmd() -> Any:
         raise ModelRefused(
             "this llama.cpp was built without libmtmd, which reads images: run `meshd install`"
         ) from None
+    require_feature(Feature.IMAGES)
     mtmd.mtmd_log_set(LOG_CALLBACK, None)
     return mtmd
 

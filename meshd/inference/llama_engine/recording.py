@@ -12,7 +12,9 @@ from typing import Final
 
 import numpy as np
 
-from meshd.inference.llama_engine.ggml import Array, tensors_are_known
+from meshd.inference.llama_engine.conformance.assumptions import Feature
+from meshd.inference.llama_engine.conformance.verdict import supports
+from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.worker.stage import Item
 from meshd.models.formats.manifest import read_facts
@@ -79,7 +81,7 @@ def _few_layers(folder: Path, spec: ModelSpec, layers: LayerRange, *, precise: b
     because they cannot be run individually within a stage.
     """
     metadata = read_facts(folder).values
-    together = not architecture_of(metadata).recurrent and tensors_are_known()
+    together = not architecture_of(metadata).recurrent and supports(Feature.OWN_GRAPHS)
     count = min(max(_RECORDED_WEIGHTS_BYTES // max(spec.layer_bytes), 1), _MAX_STAGE_LAYERS) if together else 1
     ends = [piece.end for piece in pieces_of(metadata) if layers.covers(piece)]
     start = layers.start

@@ -32,8 +32,11 @@ from meshd.inference.engine import PoolResize
 from meshd.inference.images import joined_at, pass_end, rotary_positions
 from meshd.inference.llama_engine import arithmetic
 from meshd.inference.llama_engine.assistant_head import AssistantHead
+from meshd.inference.llama_engine.conformance.assumptions import Feature
+from meshd.inference.llama_engine.conformance.comparison import NO_DEVIATION, Deviation
+from meshd.inference.llama_engine.conformance.verdict import supports
 from meshd.inference.llama_engine.draft_head import DraftHead
-from meshd.inference.llama_engine.ggml import Array, CpuBackend, tensors_are_known
+from meshd.inference.llama_engine.ggml import Array, CpuBackend
 from meshd.inference.llama_engine.gpu.budget import GpuBudget
 from meshd.inference.llama_engine.graph.decode_matmuls import DecodeMatmuls
 from meshd.inference.llama_engine.graph.matmul import MAX_DECODE_ROWS, Matrix
@@ -92,7 +95,7 @@ class LlamaStage:
     ``context`` tokens. ``kernels`` are meshd's CPU kernels. With ``draft_head`` the stage is a
     `worker.stage.DraftingStage`. With ``disk`` it is a `worker.sleep.SleepingStage`, which streams its weights from
     disk. ``known_inexact`` names operators that are known to need llama.cpp, even if no graph at load time shows it.
-    Raises ModelRefused, WeightsDamaged or StoreFull.
+    ``deviation`` says how the library differs from the pinned one. Raises ModelRefused, WeightsDamaged or StoreFull.
     """
 
     block_rows = PASS_ROWS
@@ -120,6 +123,7 @@ class LlamaStage:
         draft_head: bool = False,
         kernels: Kernels | None = None,
         known_inexact: Sequence[str] = (),
+        deviation: Deviation = NO_DEVIATION,
         packing_threads: int = 0,
         packed: dict[str, Array] | None = None,
         disk: WeightStreamer | None = None,
@@ -133,6 +137,7 @@ class LlamaStage:
         self.vocab_size = int(stored.config["vocab_size"])
         self.kernels = kernels
         self._known_inexact = known_inexact
+        self._deviation = deviation
         # This C function speeds up sampling, by finding the token ids whose random noise exceeds a threshold.
         self.noise_scan = kernels.noise_reaching if kernels else None
         self.disk = disk
@@ -154,7 +159,7 @@ class LlamaStage:
             precise=precise,
             brief=brief,
             kv_type=kv_type,
-            own_graphs=not gpus and tensors_are_known(),
+            own_graphs=not gpus and supports(Feature.OWN_GRAPHS),
             own_kernels=kernels is not None,
             arm=platform.machine().lower() in ("aarch64", "arm64"),
             from_disk=disk is not None,
@@ -191,7 +196,7 @@ class LlamaStage:
             precise=precise,
             before_growth=self._before_growth,
             after_resize=lambda resize: self.after_resize(resize),  # noqa: PLW0108  # The callback is assigned later.
-            window=plan.window.span if plan.window and self.mode.own_graphs else 0,
+            window=plan.window.span if plan.window and self.mode.own_graphs and supports(Feature.WINDOW_CACHE) else 0,
             kernels=kernels,
             on_fallback=self._on_fallback,
             packing_threads=max(packing_threads, threads),
@@ -202,7 +207,7 @@ class LlamaStage:
         # From now on, the reader reports progress only when weights are reloaded.
         self._reader.progress = lambda _part: self.on_progress()
         self.memory, self._empty_state = sessions_for(plan, self._segments, kv_bytes)
-        self.copier = LlamaCopier(self.memory, kv_type)
+        self.copier = LlamaCopier(self.memory, kv_type, deviation.state)
 
         # GPUs are not deterministic, because their kernels also depend on the KV pool size.
         self.deterministic = self.batch_invariant or (exact and not gpus)
@@ -268,7 +273,7 @@ class LlamaStage:
         """The arithmetic fingerprint, which is the same on nodes that produce bit-identical results."""
         own = [KNOWN_FINGERPRINTS[suite] if self.kernels else None for suite in self._suites()]
         if self.batch_invariant:
-            return arithmetic.name_of(*own)
+            return arithmetic.kernels_name(own, self._deviation.graph)
         setup = self.gpu_model + self.mode.kv_type.layout_suffix
         if self.gpus:
             return arithmetic.gpu_name(setup)

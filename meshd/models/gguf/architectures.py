@@ -113,7 +113,8 @@ class Survey:
     layers in ``windowed``. ``stride`` is 0 if the model cannot be sharded. ``own_caches`` means that llama.cpp cannot
     share part of a cache, so each session has its own. ``division`` describes the shard boundaries of a model that
     needs extra rules. If the pinned llama.cpp lacks the architecture, ``needs_llama`` is the value of ``--llama`` that
-    the model was surveyed with. The other fields match those of `Architecture`.
+    the model was surveyed with. ``library`` is the identity of that llama.cpp, and is empty for the pinned one. The
+    other fields match those of `Architecture`.
     """
 
     cached: tuple[Size, ...]
@@ -127,6 +128,7 @@ class Survey:
     own_caches: bool = False
     division: Division | None = None
     needs_llama: Annotated[str, Meta(pattern=r"\A[0-9A-Za-z]{0,32}\Z")] = ""
+    library: Annotated[str, Meta(max_length=64)] = ""
 
     @property
     def is_divided_form(self) -> bool:

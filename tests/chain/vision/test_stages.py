@@ -65,7 +65,7 @@ def logits_of(folder, ids, pictures, answer, ranges=((0, 4), (4, 8))):
     ("architecture", "own_graphs"), [("llama", True), ("gemma3", True), ("qwen35", True), ("qwen35", False)]
 )
 def test_the_logits_are_those_of_the_library(tmp_path, monkeypatch, architecture, own_graphs):
-    monkeypatch.setattr(stage_module, "tensors_are_known", lambda: own_graphs)  # a GPU's way
+    monkeypatch.setattr(stage_module, "supports", lambda _feature: own_graphs)  # a GPU's way
     source = tiny_gguf(tmp_path / "tiny.gguf", architecture, layers=8, kind="F32")
     folder = stored(source, tmp_path / "m")
     projector = tiny_projector(folder / PROJECTOR.file, KINDS[architecture])

@@ -98,7 +98,7 @@ def test_the_heads_logits_are_those_of_the_librarys_own_head(tmp_path, monkeypat
     source, model = stored(tmp_path, architecture, tied=tied)
     seen, draw = [], draft_head.draw
     monkeypatch.setattr(draft_head, "draw", lambda logits, *rest: seen.append(logits[0]) or draw(logits, *rest))
-    monkeypatch.setattr(stage_module, "tensors_are_known", lambda: own_graphs)  # else it computes as on a GPU
+    monkeypatch.setattr(stage_module, "supports", lambda _feature: own_graphs)  # else it computes as on a GPU
     first = LlamaStage(model.path, LayerRange(0, 2), threads=1, kv_bytes=16 * MB)
     last = LlamaStage(model.path, LayerRange(2, 5), threads=1, kv_bytes=16 * MB, cuts=[3], draft_head=True)
     states, wanted = [each.state(each.layers) for each in (first, last)], library_logits(source)

@@ -123,7 +123,7 @@ def test_the_cache_is_head_major_and_its_state_is_the_librarys_own(llama, monkey
 
     cache, state = after_two_sessions()
     assert len(cache._heads) == 12
-    monkeypatch.setattr("meshd.inference.llama_engine.graph.runner.buffers_are_known", lambda: False)
+    monkeypatch.setattr("meshd.inference.llama_engine.graph.runner.supports", lambda _feature: False)
     assert after_two_sessions() == (None, state)
 
 
@@ -196,16 +196,15 @@ def test_answers_are_computed_so_few_at_once_that_the_batch_changes_no_bit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In a build whose products cannot be taken out of the graph."""
-    monkeypatch.setattr("meshd.inference.llama_engine.stage.tensors_are_known", lambda: False)
+    monkeypatch.setattr("meshd.inference.llama_engine.stage.supports", lambda _feature: False)
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", kind="Q4_K_M"), tmp_path / "m")
     stage = LlamaStage(folder, LayerRange(0, 6), threads=1, kv_bytes=32 * MB)
     stage.answer_rows = 32  # too many for K-quants
-    (warning,) = calibrate(stage).warnings
-    assert "internals that meshd does not support" in warning
+    assert calibrate(stage).warnings == []
     assert stage.answer_rows == (3 if REPACKS else 7)
     monkeypatch.setattr("meshd.inference.llama_engine.calibration.DECODE_BATCH_SIZES", (32, 16, 1))
     stage.answer_rows = 32
-    warning, _ = calibrate(stage).warnings
+    (warning,) = calibrate(stage).warnings
     assert "one row at a time" in warning
     assert (stage.answer_rows, stage.deterministic) == (1, True)
     stage.close()
@@ -258,10 +257,10 @@ def test_fast_settings_answer_nearly_the_same_and_have_another_name(llama: tuple
     fast.close()
 
 
-@pytest.mark.parametrize("unknown", ["stage.tensors_are_known", "graph.runner.buffers_are_known"])
+@pytest.mark.parametrize("unknown", ["stage.supports", "graph.runner.supports"])
 def test_a_build_with_other_insides_computes_the_same(llama, monkeypatch, unknown):
     """The first is also how a GPU computes."""
-    monkeypatch.setattr(f"meshd.inference.llama_engine.{unknown}", lambda: False)
+    monkeypatch.setattr(f"meshd.inference.llama_engine.{unknown}", lambda _feature: False)
     chain = Chain(llama[0], 3, 6)
     (got,) = chain.step((chain.states(), IDS))
     np.testing.assert_array_equal(got, llama[1])

@@ -87,7 +87,7 @@ def test_a_context_that_the_library_computes_has_a_pool_too(tmp_path, monkeypatc
     """As on a GPU, where it gives the processor a graph for each layer whose experts are in RAM."""
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", layers=1), tmp_path / "m")
     library = WithoutOpenMp(monkeypatch)
-    monkeypatch.setattr(stage, "tensors_are_known", lambda: False)
+    monkeypatch.setattr(stage, "supports", lambda _feature: False)
     with whole(folder, None, threads=2) as model:
         before = {pool: ctypes.string_at(pool, POOL_BYTES) for pool in library.pools}
         logits(model, PROMPT, PROMPT)

@@ -16,7 +16,7 @@ from typing import Final
 import numpy as np
 
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.ggml import Array, GgmlTensor, function, tensors_are_known
+from meshd.inference.llama_engine.ggml import NO_OPERATOR, Array, GgmlTensor, function, operator
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 # Each direction has `_HALF` distance buckets, of which the first `_EXACT_BUCKETS` hold one distance each.
@@ -24,7 +24,6 @@ _EXACT_BUCKETS, _HALF = 8, 16
 _SCORES: Final = b"kq-"  # llama.cpp names a layer's attention scores with this prefix.
 # llama.cpp names a layer's GELU output with this prefix.
 _ACTIVATION: Final = b"ffn_gelu-"
-_UNARY_OPERATORS: Final = 20  # ggml has at least this many unary operators.
 
 
 class RelativeBias:
@@ -42,8 +41,9 @@ class RelativeBias:
         self._name, self._size = function("get_name", ctypes.c_char_p, _ADDRESS), function("nbytes", _SIZE, _ADDRESS)
         self._get = function("backend_tensor_get", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
         self._set = function("backend_tensor_set", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
-        name_of = function("unary_op_name", ctypes.c_char_p, ctypes.c_int)
-        self._exact_gelu = next(number for number in range(_UNARY_OPERATORS) if name_of(number) == b"GELU_ERF")
+        self._exact_gelu = operator("GELU_ERF", "unary_op")
+        if self._exact_gelu == NO_OPERATOR:
+            raise EngineFailed("this llama.cpp lacks the exact GELU, which MPNet needs")
 
     def begin(self, tokens: int) -> None:
         """Compute the bias for a text of ``tokens`` tokens."""
@@ -63,7 +63,7 @@ class RelativeBias:
         """
         if ask:
             name = self._name(node)
-            if name.startswith(_ACTIVATION) and tensors_are_known():
+            if name.startswith(_ACTIVATION):
                 GgmlTensor.from_address(node).op_params[0] = self._exact_gelu
             return bool(name.startswith(_SCORES))
         heads, tokens, _ = self._bias.shape

@@ -11,13 +11,15 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
+from meshd.inference.llama_engine.conformance.assumptions import Feature
+from meshd.inference.llama_engine.conformance.verdict import supports
 from meshd.inference.llama_engine.ggml import Array, CpuBackend, GgmlTensor, operator
 from meshd.inference.llama_engine.graph.nodes import cache_buffers, needed_nodes, rotate
 from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
 from meshd.inference.llama_engine.graph.program import Program
 from meshd.inference.llama_engine.graph.recorder import GraphRecorder, RecordedGraph
 from meshd.inference.llama_engine.graph.rules import NodeRule
-from meshd.inference.llama_engine.kv.head_major import HeadMajorCache, buffers_are_known
+from meshd.inference.llama_engine.kv.head_major import HeadMajorCache
 from meshd.inference.llama_engine.kv.window_cache import Masks, WindowCache
 
 # Each graph caches at most this many compiled programs, for example for different layer ranges.
@@ -58,7 +60,7 @@ class GraphRunner:
         self._recorder.record(process)
         nodes = self._recorder.present.nodes
         self.cache_buffers = cache_buffers(nodes.values())
-        if self._cache is None and buffers_are_known():
+        if self._cache is None and supports(Feature.BUFFER_HOOKS):
             self._cache = HeadMajorCache(list(nodes.values()))
         return nodes
 

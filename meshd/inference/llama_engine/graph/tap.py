@@ -12,7 +12,7 @@ from collections.abc import Callable
 import numpy as np
 
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.ggml import COMPUTE, Array, GgmlTensor, function, operator, tensors_are_known
+from meshd.inference.llama_engine.ggml import COMPUTE, Array, GgmlTensor, function, operator
 from meshd.inference.llama_engine.graph.nodes import cache_buffers, rotate, set_factor
 from meshd.inference.llama_engine.graph.passage import RangePorts, by_node
 from meshd.inference.llama_engine.graph.passes import HIDDEN_STATE, LOGITS, GraphPart, Pass
@@ -88,8 +88,6 @@ class GraphTap:
             self._filter.select({LOGITS.encode(), *self._divided.tapped}, scalings=bool(part.passage.factors))
             return self._divided.take() if self._checked(process) else None
         self._entry, self._leave, self._later = part.entry.encode(), part.leave.encode(), part.later
-        if what.rotary and not tensors_are_known():
-            raise EngineFailed("this build of llama.cpp cannot take this model's images; `meshd install` installs one")
         self._rotary, self._hidden = what.rotary, [] if part.hidden else None
         self._given, self._result = np.ascontiguousarray(rows), None
         self._filter.select((self._entry, self._leave, HIDDEN_STATE), rotations=bool(what.rotary))
@@ -117,10 +115,6 @@ class _RangeTap:
     """
 
     def __init__(self, passage: RangePorts, rows: Array, *, logits: bool) -> None:
-        if not tensors_are_known():
-            raise EngineFailed(
-                "this build of llama.cpp cannot compute a part of this model; `meshd install` installs one"
-            )
         self._given = rows
         self._wants_logits = logits
         self._result = rows.copy()

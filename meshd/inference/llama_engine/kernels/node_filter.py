@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Any
 
-from meshd.inference.llama_engine.ggml import operator
+from meshd.inference.llama_engine.ggml import NO_OPERATOR, operator
 from meshd.inference.llama_engine.kernels.native import Kernels
-
-_NO_OPERATOR: Final = -1
 
 
 class NodeFilter(ctypes.Structure):
@@ -44,8 +42,8 @@ class NodeFilter(ctypes.Structure):
         ``SCALE`` nodes during the first pass of each graph.
         """
         self.names = b"".join(name + b"\0" for name in names)
-        self.rotation = operator("ROPE") if rotations else _NO_OPERATOR
-        self.scaling = operator("SCALE") if scalings else _NO_OPERATOR
+        self.rotation = operator("ROPE") if rotations else NO_OPERATOR
+        self.scaling = operator("SCALE") if scalings else NO_OPERATOR
         self.positions = None
 
     def select_views(self) -> None:

@@ -11,6 +11,9 @@ from collections.abc import Iterable
 import numpy as np
 
 from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.arithmetic import name_of
+from meshd.inference.llama_engine.conformance.assumptions import Feature
+from meshd.inference.llama_engine.conformance.verdict import supports
 from meshd.inference.llama_engine.kv.memory import KvMemory
 from meshd.inference.llama_engine.kv.states import LlamaState, RecurrentState
 from meshd.inference.llama_engine.kv.value_types import KvType
@@ -20,9 +23,13 @@ from meshd.vocabulary import LayerRange
 
 
 class LlamaCopier:
-    """Exports and imports one stage's KV cache. `worker.copying_stage.CopyingStage` documents the methods."""
+    """Exports and imports one stage's KV cache. `worker.copying_stage.CopyingStage` documents the methods.
 
-    def __init__(self, memory: KvMemory, kv_type: KvType) -> None:
+    ``deviation`` is `Deviation.state`, which is empty if the cache means the same as with the pinned library.
+    """
+
+    def __init__(self, memory: KvMemory, kv_type: KvType, deviation: str) -> None:
+        self._library = name_of(deviation) if deviation else VERSION
         self._kv_type = kv_type
         self._memory = memory
         self._plan = memory.plan
@@ -31,6 +38,8 @@ class LlamaCopier:
     @property
     def obstacle(self) -> str:
         """The reason why the KV cache cannot be replicated, or "" if it can."""
+        if not supports(Feature.REPLICATION):
+            return "this llama.cpp saves its state in an unknown format"
         try:
             self.sizes(self._plan.layers)
         except EngineFailed as error:
@@ -44,7 +53,7 @@ class LlamaCopier:
             return ""
         # Recurrent models use a new revision, because older nodes expect recurrent states inside the KV chunks.
         revision = 2 if self._plan.recurrent else 1
-        return f"llama.cpp {VERSION} {revision}{self._kv_type.layout_suffix}"
+        return f"llama.cpp {self._library} {revision}{self._kv_type.layout_suffix}"
 
     def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:
         return [segment.kv.sizes(block) for segment in self._segments for block in segment.blocks.of(layers)]

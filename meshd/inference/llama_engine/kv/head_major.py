@@ -12,7 +12,6 @@ keep llama.cpp's format.
 from __future__ import annotations
 
 import ctypes
-import functools
 from collections.abc import Sequence
 from functools import partial
 from itertools import pairwise
@@ -20,12 +19,11 @@ from typing import Final
 
 import numpy as np
 
-from meshd.inference.llama_engine.devices import backend_call
-from meshd.inference.llama_engine.ggml import F16, Q8_0, VIEW_OPERATORS, Array, GgmlTensor, function, operator
+from meshd.inference.llama_engine.ggml import F16, Q8_0, VIEW_OPERATORS, Array, GgmlTensor, operator
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 # This is the signature of ggml's tensor copy callback. It takes the buffer, tensor, data, offset and size.
-_COPY: Final = ctypes.CFUNCTYPE(None, _ADDRESS, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
+COPY: Final = ctypes.CFUNCTYPE(None, _ADDRESS, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
 # The batched version takes the buffer, arrays of the other four arguments, and the array length.
 COPY_MANY: Final = ctypes.CFUNCTYPE(None, *[_ADDRESS] * 5, _SIZE)
 
@@ -44,17 +42,6 @@ class GgmlBuffer(ctypes.Structure):
     ]
 
 
-@functools.cache
-def buffers_are_known() -> bool:
-    """Whether this build's buffer struct matches `GgmlBuffer` and has no copy functions that would bypass the hooks."""
-    kind = backend_call("cpu_buffer_type", _ADDRESS)
-    address = function("backend_buft_alloc_buffer", _ADDRESS, _ADDRESS, _SIZE)(kind, 192)
-    buffer = GgmlBuffer.from_address(address)
-    known = (buffer.kind, buffer.size) == (kind, 192) and not any([*buffer.copy_2d, buffer.set_many, buffer.get_many])
-    function("backend_buffer_free", None, _ADDRESS)(address)
-    return bool(known)
-
-
 class HeadMajorCache:
     """Converts the empty KV caches of a context to the head-major layout.
 
@@ -67,8 +54,8 @@ class HeadMajorCache:
         # This maps each cache tensor's address to a [cells, heads] view, whose elements are the bytes of one head.
         self._heads: dict[int, Array] = {}
         self._hooks = {
-            "set_tensor": _COPY(partial(_copy, self._heads, True)),
-            "get_tensor": _COPY(partial(_copy, self._heads, False)),
+            "set_tensor": COPY(partial(_copy, self._heads, True)),
+            "get_tensor": COPY(partial(_copy, self._heads, False)),
             "set_many": COPY_MANY(partial(_copy_many, self._heads, True)),
             "get_many": COPY_MANY(partial(_copy_many, self._heads, False)),
         }

@@ -9,13 +9,16 @@ from functools import cached_property, partial
 import numpy as np
 
 from meshd.errors import Busy, EngineFailed
-from meshd.inference.llama_engine.ggml import Array, GgmlTensor, tensors_are_known
+from meshd.inference.llama_engine.conformance.assumptions import Feature
+from meshd.inference.llama_engine.conformance.identity import unpinned_identity
+from meshd.inference.llama_engine.conformance.verdict import supports
+from meshd.inference.llama_engine.ggml import Array, GgmlTensor
 from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
 from meshd.inference.llama_engine.graph.cell_lists import CellLists, lacks_cell_list
+from meshd.inference.llama_engine.graph.nodes import block_of
 from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
 from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.graph.top_k import StableTopK
-from meshd.inference.llama_engine.kv.head_major import buffers_are_known
 from meshd.inference.llama_engine.kv.inferred_format import RangeFormat
 from meshd.inference.llama_engine.kv.interface import SegmentKv
 from meshd.inference.llama_engine.kv.pool import DROPPED_SEQUENCE, PASS_ROWS, Pool, PoolShape
@@ -203,7 +206,7 @@ class PlainKv(SegmentKv):
     @contextmanager
     def _sample_sequence(self, positions: range, token: int = 0) -> Iterator[int]:
         """Create a temporary sequence with ``token`` at ``positions``, and yield its id for `Context.map_sequence`."""
-        require(tensors_are_known() and buffers_are_known())
+        require(supports(Feature.BUFFER_HOOKS))
         n = len(positions)
         layers = self._blocks.layers
         what = Pass(
@@ -226,7 +229,13 @@ class PlainKv(SegmentKv):
         """The format of a cache with only keys, values and recurrent states. Raises EngineFailed for any other."""
         caches = [self._blocks.like(layers) for layers in self._saved_caches()]
         states = self._blocks.like(recurrent_layers(self._settings.metadata))
-        return SequenceFormat(self._sample(), self._passing, caches, states)
+        form = SequenceFormat(self._sample(), self._passing, caches, states)
+        # Another library may save the layers in another order, which their sizes would not reveal.
+        if unpinned_identity() and supports(Feature.BUFFER_HOOKS):
+            with self._sample_sequence(range(1)) as sequence:
+                tensors = dict.fromkeys(self.pool.context.map_sequence(sequence).tensors.tolist())
+                require([block_of(GgmlTensor.from_address(each).whole(), -1) for each in tensors] == form.blocks)
+        return form
 
     def _sample(self) -> bytes:
         """Return a serialised one-token sequence, computing as few layers as possible to produce it."""

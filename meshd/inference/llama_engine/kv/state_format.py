@@ -80,6 +80,12 @@ class SequenceFormat:
             raise EngineFailed(UNKNOWN_FORM)
         self._sample = b""
 
+    @property
+    def blocks(self) -> list[int]:
+        """The block that each saved tensor is taken to belong to, in order."""
+        attention = [tensor for cache in self._caches for tensor in cache.tensors]
+        return [tensor.block for tensor in (*attention, *self._states)]
+
     def _take(self, size: int) -> bytes:
         self._at += size
         return self._sample[self._at - size : self._at]

@@ -12,6 +12,8 @@ aborts on a shard without a sparse-attention indexer.
 
 The program reads the header from stdin. It prints a `Survey` as one line of JSON, and a second line if the model can be
 sharded. If the model cannot run, it prints the reason to stderr and exits with status 1.
+
+With ``--confirm`` it instead tests whether the rules by which a stored model is sharded hold for this library.
 """
 
 from __future__ import annotations
@@ -29,13 +31,16 @@ from typing import Any, Final
 import msgspec
 
 from meshd.errors import MeshdError, ModelRefused
-from meshd.inference.llama_engine.ggml import tensors_are_known
+from meshd.inference.llama_engine.conformance.assumptions import REMEDY, Feature
+from meshd.inference.llama_engine.conformance.identity import unpinned_identity
+from meshd.inference.llama_engine.conformance.verdict import require_feature
 from meshd.inference.llama_engine.graph.passage import RangePortFinder
 from meshd.inference.llama_engine.survey.crossings import Crossings
 from meshd.inference.llama_engine.survey.trace import GraphTrace, traced
-from meshd.inference.llama_engine.weights.slices import GgufSlice, cut_slice, without_tokenizer
+from meshd.inference.llama_engine.weights.slices import GgufSlice, cut_slice, whole_outline, without_tokenizer
+from meshd.models.formats.manifest import read_facts
 from meshd.models.formats.spec import group_tensors
-from meshd.models.gguf.architectures import Survey, facts_of, layout_of, text_only
+from meshd.models.gguf.architectures import Architecture, Survey, architecture_of, facts_of, layout_of, text_only
 from meshd.models.gguf.division import INDEXER_TYPES, Division
 from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.gguf.writer import Part
@@ -113,6 +118,20 @@ class _Surveyor:
                 if self._division_holds(replace(cut, division=division), division, whole):
                     yield replace(cut, division=division)
                     return
+
+    def confirms(self, survey: Survey) -> bool:
+        """Whether a survey that another library has made also holds for this one."""
+        with self._traced(self._original, _TOKENS) as whole:
+            uncut = self._uncut(whole)
+            output = uncut.output if survey.stride else survey.output
+            if uncut != replace(
+                survey, stride=0, embedding="", output=output, division=None, library="", needs_llama=""
+            ):
+                return False
+            if survey.division:
+                return self._division_holds(survey, survey.division, whole)
+            layers = whole.fingerprints(survey.output, range(self._count), range(self._count))
+        return not survey.stride or (bool(layers) and self._holds(survey, layers))
 
     def _implicit_indexer_layers(self, crossings: Crossings) -> tuple[int, ...]:
         """Return the layers with an indexer, if only some have one and the metadata does not say which."""
@@ -207,8 +226,40 @@ class _Surveyor:
     def _slice(self, survey: Survey, layers: LayerRange) -> GgufSlice:
         return cut_slice(self._folder, self._facts(survey), self._holes, self._holes, layers)
 
-    def _facts(self, survey: Survey) -> Any:
+    def _facts(self, survey: Survey, /) -> Any:
         return facts_of(self._config, survey)
+
+
+class _TableSurveyor(_Surveyor):
+    """Analyses a model whose slices follow the table of architectures instead of a survey."""
+
+    def confirms_rules(self, rules: Architecture) -> bool:
+        """Whether the table's ``rules`` hold for this library."""
+        with self._traced(self._original, _TOKENS) as whole:
+            layers = whole.fingerprints(rules.output, range(self._count), range(self._count))
+            sized = whole.memory(self._count)
+        lookup = rules.lookup or rules.embedding
+        cut = replace(sized, stride=rules.stride, lookup=lookup, embedding=rules.embedding, output=rules.output)
+        return bool(layers) and self._holds(cut, layers)
+
+    def _facts(self, _survey: Survey, /) -> Any:
+        return facts_of(self._config, None)
+
+
+def confirm(folder: Path) -> None:
+    """Raise ModelRefused unless the stored model's shards compute the same as the whole model with this library."""
+    facts = read_facts(folder)
+    whole = whole_outline(folder)
+    tensors = {part.name: (part.kind.name, part.shape) for part in whole.parts}
+    if facts.survey is None:
+        surveyor = _TableSurveyor(folder, whole.metadata, tensors, own_caches=False)
+        if not surveyor.confirms_rules(architecture_of(facts.values)):
+            raise ModelRefused(f"meshd cannot shard this llama.cpp's graph of {facts.architecture}; {REMEDY}")
+    elif not _Surveyor(folder, whole.metadata, tensors, own_caches=facts.survey.own_caches).confirms(facts.survey):
+        raise ModelRefused(
+            "the model was pulled with a llama.cpp that shards it differently:"
+            " install that one here, or remove the model and pull it again"
+        )
 
 
 def main(arguments: list[str]) -> int:
@@ -218,16 +269,17 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--divide", action="store_true")
     parser.add_argument("--own-caches", action="store_true")
     parser.add_argument("--needs-indexer", action="store_true")
+    parser.add_argument("--confirm", action="store_true")
     given = parser.parse_args(arguments)
     try:
-        if not tensors_are_known():
-            raise ModelRefused(
-                "this build of llama.cpp has internals that meshd does not support; `meshd install` installs one"
-            )
+        require_feature(Feature.SURVEY)
+        if given.confirm:
+            confirm(given.folder)
+            return 0
         surveyor = _Surveyor(given.folder, *json.load(sys.stdin.buffer), own_caches=given.own_caches)
         surveys = surveyor.sharded_surveys(needs_indexer=given.needs_indexer) if given.divide else surveyor.surveys()
         for survey in surveys:
-            sys.stdout.buffer.write(msgspec.json.encode(survey) + b"\n")
+            sys.stdout.buffer.write(msgspec.json.encode(replace(survey, library=unpinned_identity())) + b"\n")
             sys.stdout.flush()
     except (MeshdError, MemoryError) as error:
         sys.stderr.write(f"{error.message if isinstance(error, MeshdError) else error}\n")

@@ -17,7 +17,6 @@ from __future__ import annotations
 import ctypes
 import logging
 import mmap
-import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -29,7 +28,7 @@ import numpy as np
 
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.devices import maps_host_memory
-from meshd.inference.llama_engine.ggml import Array, GgmlTensor, function, tensors_are_known
+from meshd.inference.llama_engine.ggml import Array, GgmlTensor, function, is_readable
 from meshd.inference.llama_engine.kernels.native import lazy_zeros
 from meshd.inference.llama_engine.kernels.packed import PACKED_TYPES
 from meshd.inference.llama_engine.weights.slices import GgufSlice
@@ -58,14 +57,6 @@ _TABLE: Final = f"{TABLE}.weight"
 _TABLE_SCALE: Final = f"{TABLE}.scale".encode()
 
 _log = logging.getLogger(__name__)
-
-
-def loading_warnings() -> list[str]:
-    """Return a warning if this build of llama.cpp cannot map the weights straight from the store."""
-    cost = (
-        "this build of llama.cpp cannot map the stored weights: each load writes its layers to the disk a second time"
-    )
-    return [] if tensors_are_known() else [cost]
 
 
 class ModelWeights:
@@ -316,7 +307,7 @@ def _listed(vector: int, most: int) -> list[int]:
     begin, end, limit = (_SIZE * 3).from_address(vector)
     size = end - begin
     fits = mmap.PAGESIZE <= begin < end <= limit <= end + size and size <= most * max(_PAIR_WORDS) * _WORD
-    if not fits or begin % _WORD or size % _WORD or not _is_readable(begin, end):
+    if not fits or begin % _WORD or size % _WORD or not is_readable(begin, end):
         return []
     words = list((_SIZE * (size // _WORD)).from_address(begin))
     distance = function("tensor_overhead", _SIZE)()
@@ -326,25 +317,6 @@ def _listed(vector: int, most: int) -> list[int]:
         if len(words) % pair == 0 and neighbours > len(addresses) // 3:
             return addresses
     return []
-
-
-def _is_readable(begin: int, end: int) -> bool:
-    """Whether this process can read the memory between two addresses.
-
-    Uninitialised fields may look like a vector. One byte of each page is written to a pipe, because a system call
-    returns an error for a bad address, while a direct read would crash.
-    """
-    reader, writer = os.pipe()
-    try:
-        for address in (*range(begin, end, mmap.PAGESIZE), end - 1):
-            os.write(writer, (ctypes.c_char * 1).from_address(address))
-            os.read(reader, 1)
-    except OSError:
-        return False
-    finally:
-        os.close(reader)
-        os.close(writer)
-    return True
 
 
 def _place(tensor: GgmlTensor, buffer: int, address: int) -> None:

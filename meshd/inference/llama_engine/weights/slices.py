@@ -109,6 +109,16 @@ def slice_of(folder: Path, layers: LayerRange, reader: WeightReader | None = Non
     return cut_slice(folder, facts, holes, held, layers)
 
 
+def whole_outline(folder: Path) -> GgufSlice:
+    """Describe the whole model in ``folder`` without its weights, which need not be on this device."""
+    with disk_errors(folder):
+        facts = read_facts(folder)
+        holes = _holes(folder, facts)
+    if facts.survey:  # The result must not depend on how the model is sharded.
+        facts = replace(facts, survey=replace(facts.survey, stride=0, division=None))
+    return cut_slice(folder, facts, holes, holes, LayerRange(0, layer_count(facts.values)))
+
+
 def is_stored(folder: Path, layers: LayerRange) -> bool:
     """Whether ``layers`` are still on disk. A model can be deleted while it is being served from memory."""
     try:

@@ -40,7 +40,7 @@ def own_graphs():
 
 @pytest.fixture(params=["qwen35", "qwen3next"])
 def stage(request, tmp_path, monkeypatch, own_graphs):
-    monkeypatch.setattr("meshd.inference.llama_engine.stage.tensors_are_known", lambda: own_graphs)
+    monkeypatch.setattr("meshd.inference.llama_engine.stage.supports", lambda _feature: own_graphs)
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", request.param), tmp_path / "m")
     with closing(LlamaStage(folder, ALL, threads=1, kv_bytes=32 * MB, cuts=(2,))) as made:
         yield made

@@ -77,7 +77,9 @@ def test_weights_that_do_not_fit_twice_give_the_same_rows(folder, load, monkeypa
 
 
 def test_damage_in_weights_that_are_loaded_again_ends_the_process(tmp_path, monkeypatch):
-    monkeypatch.setattr("meshd.inference.llama_engine.stage.tensors_are_known", bool)  # as on a GPU, it must be cut
+    monkeypatch.setattr(
+        "meshd.inference.llama_engine.stage.supports", lambda _feature: False
+    )  # as on a GPU, it must be cut
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", "qwen35"), tmp_path / "m")
     stage = LlamaStage(folder, LayerRange(0, 6), threads=1, kv_bytes=32 * MB)
     stage.state(LayerRange(2, 6)).reserve(5)

@@ -14,6 +14,7 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 import gguf  # after the check for the extra
 
 from meshd.inference.llama_engine import calibration, library
+from meshd.inference.llama_engine.conformance.verdict import own_verdict
 from meshd.inference.llama_engine.graph import float32
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.llama_engine.weights import loading
@@ -27,6 +28,7 @@ from meshd.models.gguf.writer import Part, write_gguf
 from meshd.models.storage.checksums import CHECKSUMS_FILE
 from meshd.vocabulary import MB, LayerRange
 from tests.inference.llama.chain import REPACKS
+from tests.inference.llama.failed_checks import fail_check
 from tests.models.tiny_gguf import HIDDEN, stored, tiny_gguf
 
 pytestmark = [pytest.mark.gguf, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
@@ -67,7 +69,7 @@ def computed(folder: Path, layers: LayerRange = WHOLE, **how):
     "repacked", [False, pytest.param(True, marks=pytest.mark.skipif(not REPACKS, reason="no such types"))]
 )
 def test_a_load_writes_no_weights_and_keeps_only_the_pages_that_it_uses(folder, repacked):
-    assert loading.loading_warnings() == []
+    assert own_verdict().warnings == []
     files, before, told = set(folder.iterdir()), written_bytes(), []
     reader = WeightReader(folder, tensors_of(folder, WHOLE), told.append)
     model = library.Model(slice_of(folder, WHOLE, reader), repacked=repacked)
@@ -81,17 +83,16 @@ def test_a_load_writes_no_weights_and_keeps_only_the_pages_that_it_uses(folder, 
     assert resident_bytes(folder) == 0
 
 
-def test_a_build_with_other_tensors_gets_a_copy_and_says_so(folder, monkeypatch):
+def test_a_build_with_another_model_class_gets_a_copy_and_says_so(folder, monkeypatch):
     wanted = computed(folder)
-    for module in (library, loading):
-        monkeypatch.setattr(module, "tensors_are_known", bool)
+    fail_check(monkeypatch, "model_class")
     np.testing.assert_array_equal(computed(folder), wanted)
-    assert "a second time" in loading.loading_warnings()[0]
+    assert "a second time" in own_verdict().warnings[0]
     assert not list(folder.glob("slice-*"))
 
 
 def test_layers_that_the_library_computes_are_cut_where_a_session_has_entered(tmp_path, monkeypatch):
-    monkeypatch.setattr("meshd.inference.llama_engine.stage.tensors_are_known", bool)  # as on a GPU
+    monkeypatch.setattr("meshd.inference.llama_engine.stage.supports", lambda _feature: False)  # as on a GPU
     folder, back = stored(tiny_gguf(tmp_path / "tiny.gguf", "qwen35"), tmp_path / "m"), LayerRange(2, 6)
     stage = LlamaStage(folder, WHOLE, threads=1, kv_bytes=32 * MB)
     assert not stage.rest()
