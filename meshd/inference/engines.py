@@ -152,8 +152,11 @@ def engine_of(dtype: str) -> EngineKind:
 
 def missing_architecture(architecture: str, needs_llama: str = "") -> str:
     """Return the error message if this device's llama.cpp lacks a GGUF's architecture, or else "". This call blocks."""
-    is_surely_known = architecture in ARCHITECTURES and chosen_folder() is None
-    if not architecture or is_surely_known or not architecture_probe.is_unknown(architecture):
+    # In the usual case of the pin and a model that was pulled for it, a start does not wait for a child process.
+    is_usual = not needs_llama and chosen_folder() is None
+    if is_usual and (architecture in ARCHITECTURES or architecture_probe.is_mentioned(architecture)):
+        return ""
+    if not architecture or not architecture_probe.is_unknown(architecture):
         return ""
     command = f"meshd install gguf --llama {needs_llama or 'RELEASE'}"
     return f"its llama.cpp lacks the architecture {architecture!r}: run `{command}` there"

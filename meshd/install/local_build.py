@@ -105,7 +105,7 @@ class _Build:
     def add(self, path: Path) -> None:
         """Add a library with its dependencies. All names of one library lead to one file, so that it is loaded once."""
         own = _OWN_LIBRARY.fullmatch(path.name)
-        stored = "".join(own.group("prefix", "part", "suffix")) if own else path.name
+        stored = "".join(own.group("prefix", "part", "suffix")) if own else path.resolve().name
         is_known = stored in self._stored_as.values()
         self._stored_as[path.name] = stored
         if is_known:

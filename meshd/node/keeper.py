@@ -189,9 +189,10 @@ class KeeperService:
         if isinstance(request, messages.DeleteDownload):
             await self._delete_downloads(request.name)
             return Acknowledged()
-        architecture = request.architecture if isinstance(request, messages.AskShare) else ""
-        if architecture and (missing := await trio.to_thread.run_sync(missing_architecture, architecture)):
-            raise LocalError(missing)
+        if isinstance(request, messages.AskShare) and request.architecture:
+            missing = await trio.to_thread.run_sync(missing_architecture, request.architecture, request.needs_llama)
+            if missing:
+                raise LocalError(missing)
         self._lease(request, sender)
         share = KeptShare(self._store, request.name, request.version)
         if isinstance(request, messages.RecordShare):

@@ -138,7 +138,7 @@ class TrialRun:
         with contextlib.suppress(MeshdError, OSError):  # Corrupt files are repaired and reported elsewhere.
             stored = self._store.by_digest(digest)
             if stored and engine_of(stored.spec.dtype).installed and stored.open().held() == (stored.spec.whole,):
-                if missing_architecture(stored.architecture):
+                if missing_architecture(stored.architecture, stored.needs_llama):
                     return None
                 stamp = trial_verdict.stamp_of(stored, chosen_folder())
                 return _Candidate(stored, stamp, trial_verdict.read(stored.path, stamp))

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import mmap
 import os
 import re
 import struct
@@ -33,6 +34,20 @@ class _ModelOptions(ctypes.Structure):
     """An opaque and oversized ``struct llama_model_params``. Every supported ABI passes so large a struct in memory."""
 
     _fields_ = [("words", ctypes.c_uint64 * 128)]
+
+
+def is_mentioned(architecture: str) -> bool:
+    """Return whether the library contains this name. That needs no process, but a tokenizer may have the name too."""
+    if (folder := location.library_folder()) is None:
+        return False
+    try:
+        with (
+            location.library_file(folder, "llama").open("rb") as file,
+            mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data,
+        ):
+            return data.find(f"{architecture}\0".encode()) >= 0
+    except (OSError, ValueError):
+        return False
 
 
 def is_unknown(architecture: str) -> bool:

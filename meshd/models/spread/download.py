@@ -216,7 +216,9 @@ class SpreadDownload:
 
     def _state_of(self, node: NodeId) -> ShareState:
         """Return a node's free space and progress. Raises KeeperAway, or KeeperFailed if it cannot store the model."""
-        state = self._room.ask(node, AskShare(*self._about, self._model.architecture), ShareState)
+        state = self._room.ask(
+            node, AskShare(*self._about, self._model.architecture, self._model.needs_llama), ShareState
+        )
         if state.newest_format < self._model.manifest_format:
             raise KeeperFailed("its meshd is too old for this model, so upgrade it")
         return state

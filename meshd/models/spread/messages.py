@@ -58,10 +58,11 @@ class AskShare(ShareRequest, frozen=True):
     """Requests a node's free space and download progress (`ShareState`).
 
     The node also stops any recording of reference outputs that an earlier pull left running. It refuses if its
-    llama.cpp lacks the model's ``architecture``.
+    llama.cpp lacks the model's ``architecture``. ``needs_llama`` is that of the model's survey.
     """
 
     architecture: Annotated[str, Meta(max_length=256)] = ""
+    needs_llama: Annotated[str, Meta(max_length=32)] = ""
 
 
 class WritePiece(ShareRequest, frozen=True):

@@ -135,6 +135,11 @@ class StoredModel:
         facts = self._gguf_facts()
         return facts.architecture if facts else ""
 
+    @property
+    def needs_llama(self) -> str:
+        """The value of ``--llama`` that the model was surveyed with, or "" if the pinned llama.cpp runs it."""
+        return self.manifest.survey.needs_llama if self.manifest.survey else ""
+
     def _gguf_facts(self) -> GgufFacts | None:
         if self.spec.dtype not in GGUF:
             return None
@@ -192,7 +197,7 @@ class LocalModel:
             manifest_format=format_of(model.manifest),
             surveyed_states=tuple(model.manifest.survey.states) if model.manifest.survey else (),
             architecture=model.architecture,
-            needs_llama=model.manifest.survey.needs_llama if model.manifest.survey else "",
+            needs_llama=model.needs_llama,
         )
 
     @property
