@@ -120,7 +120,7 @@ def test_identity_follows_the_contents_of_the_libraries(tmp_path):
     ("patch", "reason"),
     [
         (("llama", VERSION, b"\x002" + VERSION[2:]), "it is llama.cpp 2."),
-        (("ggml-base", b"q4_K\0", b"q4_X\0"), "type 12 is not Q4_K"),
+        (("ggml-base", b"\0q4_K\0", b"\0q4_X\0"), "type 12 is not Q4_K"),
     ],
 )
 def test_a_basic_failure_refuses_the_library_in_one_line(tmp_path, patch, reason):
