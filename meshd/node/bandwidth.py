@@ -1,7 +1,7 @@
 """Measures the bandwidth to the peers that this node's requests may use, and publishes it as `Member.bytes_per_s`.
 
 Routing needs the figure before any traffic has flowed, so a peer is probed when it first advertises layers of one of
-this node's models. It is probed again only between requests, and never while the node stays unused.
+this node's models. A measurement is repeated only between requests, and never while the node stays unused.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import suppress
-from statistics import median
 from typing import Final
 
 import trio
@@ -63,8 +62,10 @@ class BandwidthMeter:
         self._probed_at = {node: self._probed_at[node] for node in holders if node in self._probed_at}
         may_add = len(self._probed_at) < MAX_EARLY_PEERS or math.isfinite(self._busy_at)
         new = [node for node in holders if may_add and node not in self._probed_at]
-        stale = [node for node, at in self._probed_at.items() if not is_busy and at + REFRESH_S < self._busy_at]
-        return next(iter(new + stale), None)
+        stale = [node for node, at in self._probed_at.items() if at + REFRESH_S < self._busy_at]
+        # A failed first probe is retried even during requests, because a busy node might never get a figure otherwise.
+        due = [node for node in stale if not is_busy or directory.members[node].bytes_per_s is None]
+        return next((node for node in new + due if directory.members[node].is_available), None)
 
 
 def _holders(directory: Directory) -> list[NodeId]:
@@ -92,5 +93,6 @@ async def measure(links: Links, node: NodeId) -> float:
     latency_s = min([await round_trip_s(0) for _ in range(_SAMPLES)])
     # The first probe only opens TCP's congestion window, and uses up the burst allowance of a traffic shaper.
     await round_trip_s(PROBE_BYTES)
-    loaded_s = median([await round_trip_s(PROBE_BYTES) for _ in range(_SAMPLES)])
+    # Jitter and busy CPUs only ever add time, so the fastest sample is the most accurate.
+    loaded_s = min([await round_trip_s(PROBE_BYTES) for _ in range(_SAMPLES)])
     return PROBE_BYTES / max(loaded_s - latency_s, _RESOLUTION_S)

@@ -1,7 +1,9 @@
 """Bandwidth probes: their accuracy, and which peers get them."""
 
 from collections import Counter
+from itertools import cycle
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -17,9 +19,13 @@ from tests.links.link_pair import B, Ends, Radio
 
 
 @pytest.mark.parametrize(("mbit", "rtt_s"), [(1, 0.08), (10, 0.001), (100, 0.01), (900, 0.0005)])
+@pytest.mark.parametrize("late_s", [0.0, 0.03])
 @virtual
-async def test_a_probe_tells_bandwidth_from_latency(mbit, rtt_s):
+async def test_a_probe_tells_bandwidth_from_latency(mbit, rtt_s, late_s):
+    delays_s = cycle([late_s, late_s, 0.0])
+
     async def reject(stream):
+        await trio.sleep(next(delays_s))
         stream.fail(BadFrame(stream.kind))
 
     async def get(_node):
@@ -82,3 +88,20 @@ async def test_only_peers_that_requests_may_use_are_probed_and_again_only_after_
     of_model = Roster(roster.self_id)
     of_model.follow(roster, "ours")
     assert of_model.directory.get(holders[0]).bytes_per_s == 2e6
+
+
+@virtual
+async def test_a_failed_probe_is_retried_on_a_node_that_is_always_busy(monkeypatch):
+    probe = AsyncMock(side_effect=[LinkLost("reset"), 1e6])
+    monkeypatch.setattr(bandwidth, "measure", probe)
+    roster = Roster(NodeId("me"))
+    roster.set_self(advert("me"))
+    roster.set_peers([Member(advert("a"), incompatible="too old"), Member(advert("b"))])
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(BandwidthMeter(roster, None, lambda: True).run)
+        for _ in range(4):
+            roster.publish()
+            await trio.sleep(2 * REFRESH_S)
+        nursery.cancel_scope.cancel()
+    assert [call.args[1] for call in probe.call_args_list] == ["b", "b"]
+    assert roster.directory.get("b").bytes_per_s == 1e6
