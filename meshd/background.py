@@ -28,6 +28,10 @@ class BackgroundScheduler:
         self.policy.see(reduce(operator.or_, self._reported.values(), Activity.NONE), trio.current_time())
         self._wake()
 
+    def is_active(self, source: object) -> bool:
+        """Return whether the last report of ``source`` named any activity."""
+        return source in self._reported
+
     @contextmanager
     def during(self, activity: Activity) -> Iterator[None]:
         """Report ``activity`` for the duration of the block."""

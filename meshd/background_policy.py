@@ -52,7 +52,7 @@ class BackgroundJob(IntEnum):
 
 
 class JobPace(Enum):
-    """The CPU priority of a job that runs in its own process."""
+    """Whether a running job continues, and at which CPU priority if it has its own process."""
 
     NORMAL = auto()
     LOW = auto()
@@ -90,9 +90,7 @@ RULES: Final = {
     BackgroundJob.DRAFT_LOAD: JobRule(slowed_by=Activity.COMPUTE, busy_factor=10.0, queue_s=0.0),
     # The delay lets a client's immediate follow-up request find the room idle.
     BackgroundJob.PREWARM: JobRule(paused_by=Activity.REQUEST | Activity.COMPUTE, delay_s=0.2, max_wait_s=math.inf),
-    BackgroundJob.CACHE_SAVE: JobRule(
-        paused_by=Activity.COMPUTE, slowed_by=Activity.OWNER, busy_wait_s=20.0, max_wait_s=math.inf
-    ),
+    BackgroundJob.CACHE_SAVE: JobRule(paused_by=Activity.COMPUTE, slowed_by=Activity.OWNER, busy_wait_s=20.0),
     BackgroundJob.SCRUB: JobRule(
         paused_by=Activity.STARTUP,
         slowed_by=Activity.ROOM | Activity.OWNER | Activity.BATTERY,
@@ -145,15 +143,12 @@ class BackgroundPolicy:
         free_at = max((self._ahead_until(other, turn, now) for other in self.turns), default=-math.inf)
         return min(max(ready_at, free_at), ready_at + RULES[turn.job].queue_s, turn.deadline)
 
-    def is_paused(self, job: BackgroundJob) -> bool:
-        return bool(self.activity & RULES[job].paused_by)
-
     def pace(self, turn: JobTurn) -> JobPace:
         """Return how a long turn continues. One that had to wait until its deadline is not paused again."""
         if turn.is_awaited():
             return JobPace.LOW if Activity.LOAD in self.activity else JobPace.NORMAL
         was_overdue = turn.started_at is not None and turn.started_at >= turn.deadline
-        return JobPace.PAUSED if self.is_paused(turn.job) and not was_overdue else JobPace.LOW
+        return JobPace.PAUSED if self.activity & RULES[turn.job].paused_by and not was_overdue else JobPace.LOW
 
     def _ready_at(self, turn: JobTurn) -> float:
         """Return when a turn could start if it were the only one."""

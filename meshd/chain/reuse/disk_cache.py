@@ -28,7 +28,7 @@ from typing import Final
 import trio
 
 from meshd.background import BackgroundScheduler
-from meshd.background_policy import BackgroundJob
+from meshd.background_policy import BackgroundJob, JobPace, JobTurn
 from meshd.chain.copies.snapshots import export_snapshot, snapshot_position
 from meshd.chain.reuse import disk, thresholds
 from meshd.chain.reuse.disk import Span, SpanFile, SpanWriter
@@ -70,7 +70,8 @@ _MAX_QUEUED_SAVES: Final = 32
 class Unsaved:
     """A conversation that ``engine`` has just computed in ``layers``, and that is not yet saved to disk.
 
-    ``reopen`` opens a session with the given id from the state in memory, and returns its length.
+    ``reopen`` opens a session with the given id from the state in memory, and returns its length. ``chain`` is the
+    source that reports the engine's requests to ``background``, and ``turn`` is set while the save runs.
     """
 
     engine: Engine
@@ -78,9 +79,13 @@ class Unsaved:
     transcript: Transcript
     reopen: Callable[[SessionId], Awaitable[int]]
     background: BackgroundScheduler
+    chain: object = None
+    turn: JobTurn | None = None
 
     def may_continue(self) -> bool:
-        return not self.background.policy.is_paused(BackgroundJob.CACHE_SAVE)
+        """Return whether to save now. Even an overdue save leaves the engine's KV memory to its own requests."""
+        is_paused = self.turn is not None and self.background.policy.pace(self.turn) is JobPace.PAUSED
+        return not (is_paused or self.background.is_active(self.chain))
 
     def is_continued_by(self, later: Unsaved) -> bool:
         """Return whether ``later`` extends this conversation, so that saving it saves both."""
@@ -153,9 +158,9 @@ class DiskCache:
             await self._noted.wait()
             self._noted = trio.Event()
             while self._waiting:
-                async with self._waiting[0].background.turn(BackgroundJob.CACHE_SAVE):
-                    unsaved = self._waiting[0]
-                    if await self._save_if_new(unsaved):
+                async with self._waiting[0].background.turn(BackgroundJob.CACHE_SAVE) as turn:
+                    unsaved = next(filter(Unsaved.may_continue, self._waiting), None)
+                    if unsaved is not None and await self._save_if_new(replace(unsaved, turn=turn)):
                         self._waiting = [each for each in self._waiting if each is not unsaved]
                     await self._tidy()
 

@@ -50,7 +50,7 @@ class ReuseService:
     ) -> None:
         self._roster = roster
         self._served = served
-        self._hops = chain.hops
+        self._chain = chain
         self._copies = copies
         self._disk = disk
         self._lookup = StateLookup(
@@ -118,7 +118,7 @@ class ReuseService:
 
         Generated tokens are left out, because with them the lookup would also match state with different numerics.
         """
-        hop = self._hops.hop(session, layers)
+        hop = self._chain.hops.hop(session, layers)
         engine = self._served.engine_for(hop.stage.generation) if hop else None
         if hop is None or hop.have or engine is None or not self._served.layout_of(engine):
             return Transcript()
@@ -177,4 +177,5 @@ class ReuseService:
         engine = self._served.engine
         if self._disk is not None and engine is not None and self._served.layout and not hop.stage.from_disk:
             reopen = partial(self._lookup.reopen, engine, hop.layers, hop.transcript)
-            self._disk.note(Unsaved(engine, hop.layers, hop.transcript, reopen, self._served.background), hop.reusable)
+            unsaved = Unsaved(engine, hop.layers, hop.transcript, reopen, self._served.background, self._chain)
+            self._disk.note(unsaved, hop.reusable)

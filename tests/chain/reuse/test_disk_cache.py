@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 import trio
 
+from meshd.background_policy import RULES, Activity, BackgroundJob
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.request import GenerationRequest
 from meshd.chain.reuse import disk, disk_cache, thresholds
@@ -431,3 +432,19 @@ async def test_a_prompt_that_was_saved_after_a_failover_is_reused_after_a_restar
             await trio.sleep(0.1)
         room.kill(2)
     assert await cached(tmp_path, recurrent=True) >= KEPT - TURN_BREAKPOINT_TOLERANCE
+
+
+@pytest.mark.parametrize("is_same_model", [False, True])
+@virtual
+async def test_only_requests_to_its_own_model_can_postpone_a_save_for_ever(tmp_path, monkeypatch, is_same_model):
+    rule = RULES[BackgroundJob.CACHE_SAVE]
+    monkeypatch.setitem(RULES, BackgroundJob.CACHE_SAVE, replace(rule, max_wait_s=rule.max_wait_s / 60))
+    async with started(tmp_path) as room:
+        node = room.nodes[1]
+        node.served.background.report("another model", Activity.COMPUTE)
+        await room.ask(ENTRY, REQUEST)
+        await trio.sleep(2)
+        assert not files(tmp_path)
+        if is_same_model:
+            node.served.background.report(node.service, Activity.COMPUTE)
+    assert bool(files(tmp_path)) != is_same_model
