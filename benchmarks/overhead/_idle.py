@@ -48,6 +48,7 @@ def measure(row, work, seconds):
         rooms = []
         for version in work.versions:
             devices = stack.enter_context(DeviceRoom(version.pulled(work.draft), version=version, cores=1.0))
+            devices.use_private_store()
             for _ in range(NODES):
                 devices.add("auto")
             devices.wait()
@@ -98,6 +99,6 @@ def _wake_ups(pids):
 
 def _changed_files(home, since):
     """Return the files that changed after ``since``, each with the seconds until its last change."""
-    files = (Path(folder, name) for folder, _, names in os.walk(home, followlinks=True) for name in names)
+    files = (Path(folder, name) for folder, _, names in os.walk(home) for name in names)
     changed_s = {str(file.relative_to(home)): file.lstat().st_mtime - since for file in files}
     return {name: round(after_s) for name, after_s in changed_s.items() if after_s > 0}

@@ -45,7 +45,7 @@ def measure(row, work, version, link):
 
 
 def _requests(work, model, prompt_tokens):
-    body = {"max_tokens": work.tokens, "temperature": TEMPERATURE, "ignore_eos": True}
+    body = {"max_tokens": work.tokens, "temperature": TEMPERATURE}
     return [
         body | {"tokens": random_ids(number, prompt_tokens, model.spec.vocab_size), "seed": number}
         for number in range(work.rounds)

@@ -4,8 +4,8 @@ A ratio compares a response during the transfer with the same one before it. The
 nothing else uses the link. ``transfer_mbit`` shows whether the transfer starves during the responses.
 """
 
-import shutil
 import time
+from functools import partial
 from pathlib import Path
 from statistics import median
 
@@ -16,8 +16,9 @@ from benchmarks.rigs.gguf_file import FOLDER
 from benchmarks.rigs.random_gguf import random_gguf
 from meshd.cli.chaos.netlab import NetLab
 from meshd.vocabulary import MB
-from tests.rooms import until
+from tests.rooms import tried, until
 
+CORES = 0.8
 MBIT = 5
 RECEIVER = "n2"
 UNDER_WAY_BYTES = 2 * MB  # After so many bytes, the metadata has arrived and the weights are filling the link.
@@ -28,17 +29,17 @@ def measure(row, work, version):
     other = version.pulled(random_gguf(FOLDER, "wide"))
     flags = "--draft", "off", "--spare-disk-mb", "0"
     requests = [work.request("prose", number) | {"model": model.name} for number in range(work.rounds)]
-    with NetLab(2) as net, DeviceRoom(model, *flags, version=version, net=net) as devices:
+    with NetLab(2) as net, DeviceRoom(model, *flags, version=version, cores=CORES, net=net) as devices:
         limit_bandwidth(net, MBIT)
         room = devices.room
         first_half, second_half = shards(model, 2)
         devices.add(first_half)
-        room.store = room.home / "second-store"
-        shutil.copytree(model.path, room.store / model.path.name)
+        devices.use_private_store()
         devices.add(second_half)
         devices.wait()
         devices.post("/admin/load", {"model": other.name})
-        devices.ask(model=other.name, tokens=[1000], max_tokens=1)
+        probe = partial(devices.ask, model=other.name, tokens=[1000], max_tokens=1)
+        until(lambda: tried(probe), "the first node serves the other model")
         devices.ask(**requests[0])
         devices.settle(0)
         calm, calm_bytes, _ = _responses(devices, requests)

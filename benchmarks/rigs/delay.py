@@ -11,6 +11,7 @@ import contextlib
 import ctypes
 import fcntl
 import heapq
+import ipaddress
 import math
 import os
 import select
@@ -31,10 +32,16 @@ _OFFLOADS = (0x17, 0x15, 0x19, 0x1F, 0x24, 0x2C)  # ETHTOOL_S{TXCSUM,RXCSUM,SG,T
 
 
 def limit_bandwidth(net: NetLab, mbit: float) -> None:
-    """Let each host of ``net`` receive at most ``mbit``, behind a queue of 200 ms. The kernel does this without our switch."""
+    """Let each host of ``net`` receive at most ``mbit``, behind a queue of 200 ms. The kernel does this without our switch.
+
+    The hosts use CUBIC, as most devices do. A machine whose default is BBR would never fill the queue.
+    """
+    subnet = ipaddress.ip_interface(f"{net.address(0)}/24").network
     bucket = "rate", f"{mbit}mbit", "burst", str(max(3200, round(125 * mbit))), "latency", "200ms"
-    with net.inside(None):
-        for host in range(net.hosts):
+    for host in range(net.hosts):
+        with net.inside(host):
+            tool("ip", "route", "replace", str(subnet), "dev", "eth0", "congctl", "cubic")
+        with net.inside(None):
             tool("tc", "qdisc", "replace", "dev", f"p{host}", "root", "tbf", *bucket)
 
 
@@ -74,7 +81,7 @@ def delayed(net: NetLab, delay_s: float, mbit: float = math.inf) -> Iterator[Non
 def _carry(ports: list[socket.socket], delay_s: float, byte_s: float, done: threading.Event) -> None:
     ctypes.CDLL(None).prctl(_SET_TIMERSLACK, 1, 0, 0, 0)  # by default every wait is 0.05 ms longer
     with contextlib.suppress(PermissionError):  # A container may not allow it.
-        os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), -20)  # Waiting for a CPU would add to the delay.
+        os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))  # Waiting for a CPU would add to the delay.
     port_of: dict[bytes, int] = {}  # The keys are the MAC addresses that have sent a frame.
     by_number = {port.fileno(): port for port in ports}
     waiting: list[tuple[float, int, int, bytes]] = []

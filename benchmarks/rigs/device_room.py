@@ -5,6 +5,7 @@ its time. They are not frozen instead, because they would then recover from a su
 """
 
 import itertools
+import shutil
 import time
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
@@ -78,6 +79,11 @@ class DeviceRoom(ExitStack):
             add = partial(add, host=self._net.address(host), within=within)
         with code_from(self.version.code):
             add(f"n{index + 1}", "--layers", str(layers), through=[*share.within, *through])
+
+    def use_private_store(self):
+        """Give the nodes that are added from now on a store with only the room's model."""
+        self.room.store = self.room.home / "store"
+        shutil.copytree(self.model.path, self.room.store / self.model.path.name)
 
     def wait(self, replicas=1):
         with self.in_use():

@@ -23,7 +23,13 @@ from meshd.links.transport import SocketTransport
 PREFIX = (sys.executable, "-P", __file__)
 REPORT_SIGNAL = signal.SIGUSR2
 # Tasks of every kind wait in these modules, so a cause is named after their caller.
-_SHARED_MODULES = ("meshd.links.transport", "meshd.links.stream", "meshd.system.")
+_SHARED_MODULES = (
+    "meshd.hosting.wakeup",
+    "meshd.links.stream",
+    "meshd.links.transport",
+    "meshd.models.storage.store_thread",
+    "meshd.system.",
+)
 
 
 def report_file(state):
