@@ -622,7 +622,10 @@ class BanditPlanner:
         return Pace.expected(member, queued + coordinated)
 
     def _is_quiet(self, directory: Directory) -> bool:
-        return not (self._outstanding or any(each.health.in_flight for each in directory.peers if each.accepts_work))
+        """Return whether no other request is running. A peer without layers may only be forwarding this one."""
+        entries = [each for each in directory.peers if each.accepts_work and each.health.in_flight]
+        is_computing = any(each.routable and each.health.queue_depth for each in directory.members.values())
+        return not (self._outstanding or any(each.routable or is_computing for each in entries))
 
     def _planned(self, directory: Directory, digest: str, hops: Route, mode: str) -> PlannedRoute:
         return PlannedRoute(hops, mode, label(directory, digest, hops), digest)

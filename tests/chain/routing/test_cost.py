@@ -7,7 +7,7 @@ import pytest
 from meshd.chain.reuse.affinity import prefers_warm_route
 from meshd.chain.routing.bandit import BanditPlanner
 from meshd.chain.routing.cost import HOP_OVERHEAD_S, DraftEstimate, RequestShape, least_step_s, route_cost
-from meshd.vocabulary import Hop, LayerRange
+from meshd.vocabulary import Health, Hop, LayerRange
 from tests.chain.routing.rooms import DIGEST, lanes, member, node, room, rows
 
 MBIT = 125_000
@@ -105,3 +105,11 @@ def test_measurements_override_advertised_speeds_until_they_are_old():
     directory = lanes(2, [1.0, 1.5])
     assert served(planner, directory, [5, 20], range(20)) == [1] + [2] * 19
     assert served(planner, directory, [30, 20], range(1000, 9000, 100))[-5:] == [1] * 5
+
+
+@pytest.mark.parametrize(("queue_depth", "stages"), [(0, 2), (1, 1)])
+def test_a_request_at_a_peer_without_layers_is_load_only_while_a_node_computes(queue_depth, stages):
+    laptop = member(3, (0, 30), health=Health(in_flight=1))
+    laptop = replace(laptop, advert=laptop.advert.as_entry_only())
+    second = replace(peer(2, layer_ms=4, mbit=1000), health=Health(queue_depth=queue_depth))
+    assert len(first_route(replace(LONG, prompt_len=900), peer(1, layer_ms=4), second, laptop)) == stages
