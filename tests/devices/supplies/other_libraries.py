@@ -71,6 +71,11 @@ def _patched(folder, pinned, common, changes, kernels):
     for name, patches in changes.items():
         originals = {source / patch.file: (source / patch.file).read_text() for patch in patches}
         _apply(source, patches)
+        # The parts in `LLAMA` do not track headers, so a variant that changes one comes last and starts afresh.
+        if any(file.suffix == ".h" for file in originals):
+            shutil.rmtree(build)
+            build.mkdir()
+        (source / "src" / "llama.cpp").touch()  # It includes the version.
         compile_into(build, source, None, OPTIONS, PRECOMPILE, ("-O0 -DNDEBUG", (*kernels, *LLAMA)))
         (build / "bin").rename(folder / name)
         for file, text in originals.items():
