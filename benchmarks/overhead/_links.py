@@ -19,7 +19,7 @@ from benchmarks.rigs.versions import in_turns
 from meshd.cli.chaos.netlab import NetLab
 
 CORES = 0.8
-LONG_PROMPT_TOKENS = 384
+LONG_PROMPT_TOKENS = 1024  # Replicas rarely share a much shorter prefill.
 SHORT_PROMPT_TOKENS = 8
 TEMPERATURE = 3.0
 
