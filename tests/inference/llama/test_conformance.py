@@ -1,5 +1,6 @@
 """The conformance check and the comparison with the pin, on copies of the pinned library in which some bytes differ."""
 
+import ctypes
 import json
 import os
 import platform
@@ -17,10 +18,11 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.errors import ModelRefused
 from meshd.inference.llama_engine import location
 from meshd.inference.llama_engine.__main__ import load
-from meshd.inference.llama_engine.conformance import child, verdict
+from meshd.inference.llama_engine.conformance import child, ggml_checks, verdict
+from meshd.inference.llama_engine.conformance.assumptions import Violated
 from meshd.inference.llama_engine.conformance.identity import identity_of
 from meshd.inference.llama_engine.conformance.signature import probe_signature
-from meshd.inference.llama_engine.ggml import NO_OPERATOR, operator
+from meshd.inference.llama_engine.ggml import NO_OPERATOR, GgmlTensor, operator
 from meshd.inference.llama_engine.survey.__main__ import confirm
 from meshd.inference.worker.calls.messages import WorkerConfig
 from meshd.install import llama, trial
@@ -103,6 +105,15 @@ def test_the_pin_starts_no_check_and_keeps_its_released_labels(model, monkeypatc
 def test_a_missing_operator_matches_no_node():
     assert {operator("IMAGINARY", family) for family in ("op", "unary_op", "glu_op")} == {NO_OPERATOR}
     assert operator("GLU") > operator("MUL_MAT") > operator("NONE")
+
+
+@pytest.mark.parametrize("at", range(len(GgmlTensor._fields_) - 2))
+def test_a_tensor_struct_of_the_same_size_with_moved_fields_is_noticed(monkeypatch, at):
+    *fields, padding = GgmlTensor._fields_
+    fields.insert(at, padding)
+    monkeypatch.setattr(ggml_checks, "GgmlTensor", type("Moved", (ctypes.Structure,), {"_fields_": fields}))
+    with pytest.raises(Violated):
+        ggml_checks.tensor_struct()
 
 
 def test_identity_follows_the_contents_of_the_libraries(tmp_path):

@@ -20,7 +20,7 @@ from meshd.errors import MeshdError
 from meshd.inference.llama_engine.arithmetic import name_of
 from meshd.inference.llama_engine.conformance.child import report
 from meshd.inference.llama_engine.conformance.probe_model import probe_model
-from meshd.inference.llama_engine.ggml import COMPUTE, F16, INPUT, CpuBackend, GgmlTensor, function, operator
+from meshd.inference.llama_engine.ggml import COMPUTE, F16, INPUT, Array, CpuBackend, GgmlTensor, function, operator
 from meshd.inference.llama_engine.graph.nodes import cache_buffers
 from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
 from meshd.inference.llama_engine.kernels import operators
@@ -111,7 +111,7 @@ def _saved_states(context: Context) -> Iterator[bytes]:
     put = function("backend_tensor_set", None, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_size_t)
     for cache in caches:
         pattern = np.frombuffer(hashlib.shake_128(cache.name).digest(_PATTERN_BYTES), np.uint8)
-        contents = np.resize(pattern, _size(cache))
+        contents: Array = np.resize(pattern, _size(cache))
         put(ctypes.addressof(cache), contents.ctypes.data, 0, len(contents))
     for partly in (False, True):
         yield hashlib.sha256(context.read_sequence(0, partly=partly)).digest()
