@@ -181,9 +181,9 @@ def test_an_archive_that_has_failed_is_fetched_again_only_with_other_drivers(dev
 def test_every_hash_is_whole_and_cuda_comes_with_its_libraries():
     everything = [archive for choices in archives.ARCHIVES.values() for archive in choices]
     assert {len(file.sha256) for archive in everything if archive.is_pinned for file in archive.files} == {64}
-    assert [archive.name for archive in everything if not archive.is_pinned] == [
-        f"llama-{location.RELEASE}-bin-ubuntu-cuda-13.5-arm64.tar.gz"
-    ]
+    # `make pin` fills in this last hash too.
+    unpinned = {archive.name for archive in everything if not archive.is_pinned}
+    assert unpinned <= {"llama-b12651-bin-ubuntu-cuda-13.5-arm64.tar.gz"}
     assert all(len(archive.files) == 1 + (archive.gpu == "cuda") for archive in everything)
     assert archives.ARCHIVES["Windows", "x86_64"][1].files[1].name == "cudart-llama-bin-win-cuda-12.4-x64.zip"
 
@@ -367,7 +367,7 @@ def test_the_bindings_are_taken_out_of_the_source_without_its_long_paths(tmp_pat
 
 def test_a_compiled_library_is_offered_only_to_a_processor_that_fits(tmp_path):
     (tmp_path / "cpuinfo").write_text("flags\t: fpu sse4_2 avx2 avx512f hypervisor\nvmx flags : sse_not\n")
-    features = offer.cpu_features(tmp_path / "cpuinfo")
+    features = archives.cpu_features(tmp_path / "cpuinfo")
     offered = offer.LlamaOffer("Linux", "x86_64", llama.VERSION, "0" * 64, tuple(features))
     assert features == {"sse4_2", "avx2", "avx512f"}
     machine = Platform("Linux", "x86_64")

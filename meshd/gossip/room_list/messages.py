@@ -235,6 +235,8 @@ class NodeReport(Struct, frozen=True):
     - ``contexts`` gives, by digest, the context length that the room would allow each pulled model that is not served.
     - ``typed`` maps stored names to the short names that the user typed.
     - ``presets`` lists the presets in the node's store, wherever they were created.
+    - ``unpinned`` lists the node's models whose architecture the pinned llama.cpp lacks. Releases that cannot read such
+      models omit it.
     """
 
     serial: Count = 0
@@ -245,6 +247,7 @@ class NodeReport(Struct, frozen=True):
     typed: Annotated[dict[_Name, _Name], Meta(max_length=MAX_LISTED)] = {}
     presets: PresetRecords = ()
     codes: Annotated[dict[_Name, _Word], Meta(max_length=MAX_LISTED)] = {}
+    unpinned: Annotated[tuple[_Digest, ...], Meta(max_length=MAX_LISTED)] | None = None
 
     def with_reasons(self, troubles: Mapping[str, Reason]) -> NodeReport:
         """Return a copy of this report with ``troubles``: the reason for not serving each model, by name."""

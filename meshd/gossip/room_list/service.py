@@ -210,7 +210,7 @@ class ListService:
         self.deleted: Signal[[ListEntry]] = Signal()
         self.heard: Signal[[]] = Signal()
         self.saver = Saver(log, "the model list")
-        self._report = NodeReport()
+        self._report = NodeReport(unpinned=())
         # Each peer's report is stored with the peer's restart count (epoch).
         self._reports: dict[NodeId, tuple[int, NodeReport]] = {}
         try:

@@ -12,6 +12,10 @@ from meshd.vocabulary import F16
 _VERSION_TOO_OLD: Final = Reason(
     ReasonCode.EXCLUDED, "its meshd is older than the model list: upgrade it, or load the model there by `meshd run`"
 )
+_ONLY_THE_PIN: Final = Reason(
+    ReasonCode.NO_ENGINE,
+    "its meshd is too old for this architecture: run `meshd upgrade` there, then `meshd install gguf --llama RELEASE`",
+)
 
 
 class LeftOut:
@@ -35,15 +39,15 @@ class LeftOut:
                 why = _VERSION_TOO_OLD
             if why:
                 found[self._roster.directory.label(member.node_id)] = why
-        return found | self.without_kv_type(digest)
+        return found | self.without_kv_type(digest) | self.without_architecture(digest)
 
     def without_architecture(self, digest: str) -> dict[str, Reason]:
         """Return the nodes whose llama.cpp lacks the architecture of a model, whether or not the model is listed."""
-        return {
-            self._roster.directory.label(member.node_id): why
-            for member, report in self._list.reports()
-            if report is not None and (why := report.trouble(digest))
-        }
+        reports = {member.node_id: report for member, report in self._list.reports() if report is not None}
+        found = {node: why for node, report in reports.items() if (why := report.trouble(digest))}
+        if any(digest in (report.unpinned or ()) for report in reports.values()):
+            found |= {node: _ONLY_THE_PIN for node, report in reports.items() if report.unpinned is None}
+        return {self._roster.directory.label(node): why for node, why in found.items()}
 
     def without_kv_type(self, digest: str) -> dict[str, Reason]:
         """Return the nodes whose meshd version does not support a model's KV cache type, as a map from name to reason."""

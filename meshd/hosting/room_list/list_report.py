@@ -62,6 +62,7 @@ class ListReporter:
             contexts=dict(islice(contexts.items(), MAX_LISTED)),
             typed=self._typed(),
             presets=self._reader.presets,
+            unpinned=tuple(host.digest for host in self._hosts if host.served.local and host.served.local.needs_llama),
         )
         situation = self._hosting.situation()
         problems = {record.model.name: self._problem(record, situation) for record in self._list.table.listed()}
