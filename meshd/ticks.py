@@ -2,6 +2,9 @@
 
 Waking a process costs more than most checks that it then makes. Periodic work therefore runs at multiples of its period
 on the event loop's clock, so that all periods that are multiples of `TICK_S` share their wake-ups.
+
+A frequent poll that runs in a thread should keep a timer of its own. On a tick, its thread would contend for the GIL
+with all the other work, at the cost of a context switch for each system call.
 """
 
 from __future__ import annotations

@@ -373,7 +373,7 @@ class GossipService:
                 _log.info("the addresses of this device cannot be read: %s", error)
             else:
                 self._moved(own_addresses.advertised(self._bound, self._options.advertise, present))
-            await tick(_WATCH_S)
+            await trio.sleep(_WATCH_S)
             gap_s, asleep_s = _suspended_s() - asleep_s, _suspended_s()
             if gap_s >= self._core.settings.pause_s:
                 self._perform(self._core.resumed(gap_s, trio.current_time()))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +21,7 @@ from meshd.models.storage.downloads import describe
 from meshd.models.storage.store import ModelStore
 from meshd.signals import Signal
 from meshd.system.full_disk import has_no_space
-from meshd.ticks import next_tick, tick
+from meshd.ticks import next_tick
 
 POLL_S: Final = 1.0  # The store is checked for changes at this interval.
 FAULT_CHECK_S: Final = 2.0  # The more expensive check for faults and free space runs at this interval.
@@ -61,7 +62,7 @@ class DiskWatch:
             if state != seen:
                 seen = state
                 self.changed.emit()
-            await tick(POLL_S)
+            await trio.sleep(POLL_S)
 
     async def _report_stall(self) -> None:
         """Alert the store's readers, which have timeouts of their own, and later warn that the store hangs."""
@@ -75,7 +76,7 @@ class DiskWatch:
         """Return a value that changes whenever the store does."""
         if checks_faults:
             self.warnings = self._find_faults()
-        return self.warnings, self.free_mb, [_change_times(folder) for folder in (self._store.root, *folders)]
+        return self.warnings, self.free_mb, _change_times(self._store.root, folders)
 
     def _find_faults(self) -> list[str]:
         full = [folder for folder in (self._store.root, self._state) if has_no_space(folder)]
@@ -90,11 +91,12 @@ class DiskWatch:
         return found
 
 
-def _change_times(folder: Path) -> dict[str, tuple[int, int]] | None:
-    """Return the mtime and ctime of each entry of a folder, or None if it cannot be read."""
-    try:
-        with os.scandir(folder) as entries:
-            stats = {entry.name: entry.stat() for entry in entries if entry.is_file() or entry.is_dir()}
-    except OSError:
-        return None
-    return {name: (stat.st_mtime_ns, stat.st_ctime_ns) for name, stat in stats.items()}
+def _change_times(root: Path, folders: list[Path]) -> dict[str, tuple[int, int]]:
+    """Return the mtime and ctime of ``root`` and of each file in ``folders``, as far as they can be read."""
+    stats = {}
+    with suppress(OSError):
+        stats[str(root)] = root.stat()
+    for folder in folders:
+        with suppress(OSError), os.scandir(folder) as entries:
+            stats.update((entry.path, entry.stat()) for entry in entries if entry.is_file())
+    return {path: (stat.st_mtime_ns, stat.st_ctime_ns) for path, stat in stats.items()}

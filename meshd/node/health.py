@@ -15,7 +15,6 @@ from typing import Final
 import trio
 
 from meshd.system import device
-from meshd.ticks import next_tick
 from meshd.vocabulary import MB, Health
 
 # --- overload detection -----------------------------------------------------------------------------------------------
@@ -103,7 +102,7 @@ class HealthSampler:
                 _log.info("the health of this device cannot be read: %s", error)
             else:
                 self._take(fill(health), lag_s)
-            due = next_tick(PERIOD_S)
+            due = trio.current_time() + PERIOD_S
             await trio.sleep_until(due)
             lag_s = trio.current_time() - due
 

@@ -1,5 +1,6 @@
 """A store that hangs holds up neither the event loop nor a start, and is named."""
 
+import os
 import threading
 from unittest import mock
 
@@ -91,6 +92,18 @@ def test_a_store_that_is_always_slow_is_still_read(tmp_path, monkeypatch):
     monkeypatch.setattr(trio.to_thread, "run_sync", slowly)
     reader = StoreReader(ModelStore.under(tmp_path))
     assert trio.run(read_twice, clock=trio.testing.MockClock(autojump_threshold=0)) == [False, True]
+
+
+def test_a_file_that_is_rewritten_in_place_is_a_change(tmp_path):
+    store = ModelStore.under(tmp_path)
+    weights = store.root / "model" / "weights"
+    weights.parent.mkdir(parents=True)
+    weights.touch()
+    watch = DiskWatch(store, tmp_path)
+    before = watch._read([weights.parent], False)
+    assert watch._read([weights.parent], False) == before
+    os.utime(weights, (1, 1))
+    assert watch._read([weights.parent], False) != before
 
 
 def test_small_changes_of_the_free_space_are_told_only_once_they_add_up(tmp_path, monkeypatch):

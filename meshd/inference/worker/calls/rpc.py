@@ -183,10 +183,13 @@ class WorkerRpc(WorkerCaller):
         """
         while True:
             heard = self.last_heard
-            limit = WorkLimit(HEARTBEAT_TIMEOUT_S, self._used_s, 0)
+            limit = None
             for turn in itertools.count(1):
                 await tick(1)
                 if self.last_heard != heard:
                     break
-                if limit.is_over(turn):
-                    link.cancel()
+                # Reading the worker's CPU time is expensive, so that begins only once a heartbeat is overdue.
+                if turn > min(framing.IDLE_HEARTBEAT_S, HEARTBEAT_TIMEOUT_S):
+                    limit = limit or WorkLimit(HEARTBEAT_TIMEOUT_S - turn, self._used_s, turn)
+                    if limit.is_over(turn):
+                        link.cancel()
