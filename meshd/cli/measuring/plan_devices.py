@@ -92,8 +92,13 @@ def rooms_for(models: Sequence[LocalModel], seen: SeenRoom, here: ThisDevice) ->
 
 
 def as_served(device: RoomDevice, peer: PeerEntry | None, spec: ModelSpec) -> RoomDevice:
-    """Return the device, estimating any unmeasured memory bandwidth from its node's time per layer for this model."""
-    if device.ram_mb_per_s or peer is None or peer.digest != spec.digest or not peer.layer_ms > 0:
+    """Return the device with the memory bandwidth that follows from its node's time per layer for this model.
+
+    The generic benchmark uses other kernels and another quantisation, and can be off by a factor of two. It is kept for
+    a device with GPUs, whose time per layer mixes several memories.
+    """
+    has_timed_gpus = device.gpus and device.ram_mb_per_s
+    if has_timed_gpus or peer is None or peer.digest != spec.digest or not peer.layer_ms > 0:
         return device
     layer_mb = (read_bytes(spec, spec.whole) - spec.head_bytes) / spec.num_layers / MB
     return replace(device, ram_mb_per_s=max(1, round(layer_mb / peer.layer_ms * 1000)))

@@ -61,6 +61,17 @@ def test_a_node_that_was_not_timed_is_judged_by_its_layers_or_not_at_all(planned
     assert "about 1.8 tokens/s" in planned(n1=old | {"digest": SPEC.digest})
 
 
+def test_a_cpu_that_runs_the_model_is_judged_by_its_layers_and_not_by_the_benchmark(planned):
+    serving = {"layer_ms": 10.0, "digest": SPEC.digest}
+    assert "about 1.8 tokens/s" in planned(n1=PC | serving | {"gpus": []})
+    assert "about 1.8 tokens/s" not in planned(n1=PC | serving)
+
+
+def test_each_stage_adds_the_latency_of_a_link(planned):
+    half = {"capacity_mb": 12_000, "rtt_ms": 10.0}
+    assert json.loads(planned("--json", n1=half, n2=half))["speed"]["hops_ms"] == 2 * (2 + 5)
+
+
 def test_the_plan_says_what_a_replica_costs_two_cards(planned):
     pc = {"capacity_mb": 26_000, "ram_mb_per_s": 20_000, "gpus": [{"size_mb": 11_000, "mb_per_s": 900_000}]}
     assert "with --target-replicas 1 on every node: about " in planned(n1=pc, n2=pc)

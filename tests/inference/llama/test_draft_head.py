@@ -12,8 +12,9 @@ import trio
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.chain.drafts.head_drafts import HeadDrafts
-from meshd.chain.drafts.pass_costs import DraftPlan, PassCosts
+from meshd.chain.drafts.pass_costs import PassCosts
 from meshd.chain.request import GenerationRequest
+from meshd.chain.routing.draft_plan import DraftPlan
 from meshd.chain.steps import pack_ids
 from meshd.inference.engine import Choice, Run, Sampling
 from meshd.inference.llama_engine import draft_head
