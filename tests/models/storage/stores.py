@@ -12,6 +12,7 @@ from meshd.daemon import Daemon
 from meshd.models.formats.digest import make_manifest
 from meshd.models.formats.manifest import write_manifest
 from meshd.models.storage.store import ModelStore, StoredModel
+from meshd.signals import Signal
 from tests.models.checkpoints import CONFIG, flip, write_model
 
 
@@ -37,7 +38,7 @@ def start(store: Any) -> list[str]:
         async with trio.open_nursery() as nursery:
             daemon: Any = Daemon.__new__(Daemon)
             daemon.store, daemon.nursery = store, nursery
-            daemon.network = SimpleNamespace(start=links)
+            daemon.network = SimpleNamespace(start=links, rekeyed=Signal())
             daemon.log = SimpleNamespace(emit=lambda _name, *, level, text: said.append(f"{level} {text}"))
             await daemon.run(None)
 
