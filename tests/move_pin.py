@@ -11,13 +11,14 @@ import sys
 import tarfile
 from pathlib import Path
 
-from meshd.inference.llama_engine.location import RELEASE, VERSION
-from meshd.install import archives, bootstrap, downloads, llama, release_hashes, trial
+from meshd.inference.llama_engine.location import BINDINGS, COMMIT, RELEASE, SIGNATURE, VERSION
+from meshd.install import archives, bootstrap, downloads, llama, release_hashes
 from meshd.install.bootstrap import InstallFailed
 
 TAG_URL = "https://api.github.com/repos/ggml-org/llama.cpp/git/ref/tags/{tag}"
+LOCATION = "meshd/inference/llama_engine/location.py"
 WITH_BINDINGS = ("pyproject.toml", "constraints.txt", "meshd/fleet/constraints.txt")
-WITH_RELEASE = ("meshd/inference/llama_engine/location.py", "docs/install.md")
+WITH_RELEASE = (LOCATION, "docs/install.md")
 COMMIT_FILE = ".git/modules/vendor/llama.cpp/HEAD"
 VERSION_FILE = "vendor/llama.cpp/CMakeLists.txt"
 
@@ -60,9 +61,10 @@ def moved(root, bindings, named):
         *((name, f"python=={llama.VERSION}", f"python=={bindings}") for name in WITH_BINDINGS),
         *((name, RELEASE, release.name) for name in WITH_RELEASE),
         *(("meshd/install/archives.py", *edit) for edit in hash_edits(release)),
-        ("meshd/install/llama.py", f'"{llama.VERSION}"', f'"{bindings}"'),
         ("meshd/install/llama.py", llama.SOURCE.sha256, hashlib.sha256(source).hexdigest()),
-        ("meshd/inference/llama_engine/location.py", f'"{VERSION}"', f'"{version}"'),
+        (LOCATION, f'"{VERSION}"', f'"{version}"'),
+        (LOCATION, f'BINDINGS: Final = "{BINDINGS}"', f'BINDINGS: Final = "{bindings}"'),
+        (LOCATION, f'"{COMMIT}"', f'"{commit[:7]}"'),
     ]
     texts = {name: (root / name).read_text(encoding="utf-8") for name, _, _ in edits}
     for name, old, new in edits:
@@ -76,8 +78,8 @@ def record_signature():
     """Write the installed pin's signature into the source. `make pin` calls this after it has installed the new pin."""
     from meshd.inference.llama_engine.conformance.signature import probe_signature
 
-    path = Path(trial.__file__)
-    path.write_text(path.read_text(encoding="utf-8").replace(trial.SIGNATURE, probe_signature()), encoding="utf-8")
+    path = Path(__file__).parents[1] / LOCATION
+    path.write_text(path.read_text(encoding="utf-8").replace(SIGNATURE, probe_signature()), encoding="utf-8")
 
 
 def main(arguments):

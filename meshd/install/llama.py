@@ -26,7 +26,7 @@ from meshd.install.downloads import Downloads
 from meshd.staging import staging_folder
 
 PACKAGE: Final = "llama_cpp_python"
-VERSION: Final = "0.3.38"
+VERSION: Final = location.BINDINGS
 REQUIREMENT: Final = f"llama-cpp-python=={VERSION}"
 
 SOURCE: Final = Download(

@@ -21,12 +21,10 @@ from meshd.errors import EngineFailed
 from meshd.inference.gpu_trial import TRIAL_S, cause_in, gpus_in
 from meshd.inference.llama_engine import devices
 from meshd.inference.llama_engine.gpu import device_trial
-from meshd.inference.llama_engine.location import VERSION
+from meshd.inference.llama_engine.location import SIGNATURE, VERSION
 from meshd.install import shell
 from meshd.system.python import module_command
 
-# The pinned release gives this result for `signature.probe_signature`.
-SIGNATURE: Final = "def1af691534676155202d06"
 _OTHER_LIBRARIES: Final = "`meshd install gguf --llama` takes other builds"
 
 
@@ -56,7 +54,9 @@ def check_conformance(folder: Path) -> None:
 def check_signature() -> None:
     """Exit with the reason if the library is a modified build of the pinned release."""
     from meshd.inference.llama_engine.conformance.signature import probe_signature  # noqa: PLC0415  # This needs the bindings.
+    from meshd.inference.llama_engine.conformance.verdict import assume  # noqa: PLC0415  # This needs meshd's dependencies.
 
+    assume([])  # The pin needs no conformance check, but this build is not in the pin's folder yet.
     if probe_signature() != SIGNATURE:
         sys.exit(f"its graphs or saved states differ from those of llama.cpp {VERSION}; {_OTHER_LIBRARIES}")
 

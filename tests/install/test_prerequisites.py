@@ -144,7 +144,7 @@ def test_an_archive_that_smart_app_control_blocks_is_named_so_and_tried_again(tm
 
 def test_nobody_is_told_to_install_again_what_smart_app_control_blocks(tmp_path, monkeypatch, capsys):
     (tmp_path / "ggml-cpu-haswell.dll").touch()
-    monkeypatch.setattr(devices, "_libraries", lambda: tmp_path)
+    monkeypatch.setattr(devices, "loading_folder", lambda: tmp_path)
     monkeypatch.setattr("ctypes.CDLL", block)
     with pytest.raises(EngineFailed, match="Smart App Control") as failed:
         devices._best_cpu_backend()

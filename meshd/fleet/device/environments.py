@@ -78,9 +78,8 @@ def _changed_file(place: Path) -> str:
 
 def _sizes(place: Path) -> Iterator[tuple[str, int]]:
     for folder, _, names in chain(os.walk(place / "lib"), os.walk(place / "bin")):
-        if (
-            f"/{location.FOLDER}/{location.CHOSEN}/" in f"{folder}/"
-        ):  # `meshd install gguf --llama` changes these files.
+        # `meshd install gguf --llama` changes these files.
+        if f"/{location.FOLDER}/{location.CHOSEN}/" in f"{folder}/":
             continue
         for path in (Path(folder, name) for name in names if not folder.endswith("__pycache__")):
             # Skip files that change legitimately: symlinks to the system's Python, and the marker that `meshd install`

@@ -56,12 +56,6 @@ class _Properties(ctypes.Structure):
     ]
 
 
-def _libraries() -> Path:
-    if (folder := library_folder()) is None:
-        raise FileNotFoundError("llama.cpp is not installed here: run `meshd install`")
-    return folder
-
-
 @functools.cache
 def shared_library(name: str) -> ctypes.CDLL:
     """Load one of llama.cpp's shared libraries.
@@ -84,6 +78,15 @@ def library_version() -> str:
     return str(llama.llama_version().decode().partition("-")[0])
 
 
+def library_commit() -> str:
+    """Return the abbreviated commit from which the library was built, which may have a suffix or be "unknown"."""
+    commit = getattr(shared_library("ggml-base"), "ggml_commit", None)
+    if commit is None:
+        return "unknown"
+    commit.restype = ctypes.c_char_p
+    return str(commit().decode())
+
+
 @functools.cache
 def load_backends() -> None:
     """Initialise llama.cpp with only its CPU backend. Raises EngineFailed.
@@ -96,7 +99,7 @@ def load_backends() -> None:
     if not backend_call("dev_by_type", ctypes.c_void_p, _CPU):
         backend_call("load", ctypes.c_void_p, os.fsencode(_best_cpu_backend()))
     if not backend_call("dev_by_type", ctypes.c_void_p, _CPU):
-        raise EngineFailed(f"llama.cpp in {_libraries()} cannot load its kernels: run `meshd install`")
+        raise EngineFailed(f"llama.cpp in {loading_folder()} cannot load its kernels: run `meshd install`")
     shared_library("llama").llama_backend_init()
 
 
@@ -107,7 +110,7 @@ def _best_cpu_backend() -> Path:
     """
     scores: dict[Path, int] = {}
     problem = ""
-    for path in sorted(_libraries().glob("*ggml-cpu*")):
+    for path in sorted(loading_folder().glob("*ggml-cpu*")):
         try:
             backend = ctypes.CDLL(str(path))
         except OSError as error:
@@ -131,8 +134,8 @@ def _load_gpu_backends() -> None:
     # Add llama.cpp's folder to the DLL search path. Otherwise Windows would not find the bundled CUDA libraries, and
     # would prefer the system's HIP libraries to the bundled ones.
     if sys.platform == "win32":
-        ctypes.windll.kernel32.SetDllDirectoryW(str(_libraries()))
-    backend_call("load_all_from_path", None, os.fsencode(_libraries()))
+        ctypes.windll.kernel32.SetDllDirectoryW(str(loading_folder()))
+    backend_call("load_all_from_path", None, os.fsencode(loading_folder()))
 
 
 def processor() -> ctypes.c_void_p:
@@ -158,8 +161,10 @@ def llama_may_have_gpus() -> bool:
     """Return False if the installed backend libraries show that llama.cpp was built without GPU support."""
     if os.environ.get("GGML_BACKEND_PATH"):  # This variable makes llama.cpp load an extra backend.
         return True
+    if (folder := library_folder()) is None:
+        return True
     try:
-        backends = {found[1] for path in _libraries().iterdir() if (found := re.search(r"ggml-([a-z]+)", path.name))}
+        backends = {found[1] for path in folder.iterdir() if (found := re.search(r"ggml-([a-z]+)", path.name))}
     except OSError:
         return True
     return "cpu" not in backends or not backends <= {"base", "cpu", "blas", "rpc"}

@@ -15,7 +15,13 @@ from typing import Final, NamedTuple
 RELEASE: Final = "b12651"
 """The llama.cpp release that the pinned Python bindings were written for."""
 VERSION: Final = "1.0.0"
-"""The version that this release reports."""
+"""The version that this release reports. Other builds report it too, until llama.cpp raises it."""
+COMMIT: Final = "f5e6915"
+"""The first seven digits of this release's commit."""
+SIGNATURE: Final = "def1af691534676155202d06"
+"""This release's result for `conformance.signature.probe_signature`."""
+BINDINGS: Final = "0.3.38"
+"""The version of the pinned Python bindings."""
 
 # `meshd install` puts engine files in this subfolder of site-packages.
 FOLDER: Final = "meshd_engines"

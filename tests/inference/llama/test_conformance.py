@@ -10,20 +10,22 @@ import subprocess
 import sys
 from contextlib import closing
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.errors import ModelRefused
-from meshd.inference.llama_engine import location
+from meshd.inference.llama_engine import devices, location
 from meshd.inference.llama_engine.__main__ import load
-from meshd.inference.llama_engine.conformance import child, ggml_checks, verdict
+from meshd.inference.llama_engine.conformance import child, comparison, ggml_checks, identity, verdict
 from meshd.inference.llama_engine.conformance.assumptions import Violated
 from meshd.inference.llama_engine.conformance.identity import identity_of
 from meshd.inference.llama_engine.conformance.signature import probe_signature
 from meshd.inference.llama_engine.ggml import NO_OPERATOR, GgmlTensor, operator
 from meshd.inference.llama_engine.survey.__main__ import confirm
+from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.worker.calls.messages import WorkerConfig
 from meshd.install import llama, trial
 from meshd.install.archives import TrialFailed
@@ -93,7 +95,55 @@ def test_the_pin_meets_every_assumption():
 
 
 def test_the_installer_knows_the_pins_signature():
-    assert probe_signature() == trial.SIGNATURE
+    assert probe_signature() == location.SIGNATURE
+
+
+def test_an_unofficial_build_of_the_pin_is_installed_without_a_conformance_check(monkeypatch):
+    monkeypatch.setattr(verdict, "_assumed", [])
+    monkeypatch.setattr(verdict, "_remembered_verdict", None)
+    trial.check_signature()
+
+
+@pytest.mark.parametrize("bindings", [location.BINDINGS, "9.9.9"])
+def test_a_library_that_pip_compiled_is_the_pin_only_with_the_pinned_bindings(tmp_path, monkeypatch, bindings):
+    compiled = tmp_path / "llama_cpp/lib"
+    compiled.mkdir(parents=True)
+    (tmp_path / f"llama_cpp_python-{bindings}.dist-info").mkdir()
+    is_pin = bindings == location.BINDINGS
+    monkeypatch.setattr(location, "compiled_folder", lambda: compiled)
+    assert identity.reference_folder() == (compiled if is_pin else None)
+    monkeypatch.setattr(location, "loading_folder", lambda: compiled)
+    assert (identity.unpinned_identity.__wrapped__() == "") == is_pin
+
+
+def test_a_process_keeps_its_backends_when_another_library_is_installed(tmp_path, monkeypatch):
+    monkeypatch.setenv("LLAMA_CPP_LIB_PATH", str(tmp_path))
+    assert devices._best_cpu_backend().parent == location.pinned_folder()
+
+
+@pytest.fixture
+def unpinned(model, tmp_path, monkeypatch):
+    monkeypatch.setattr(comparison, "unpinned_identity", lambda: "another")
+    return comparison.ModelComparison(model, "digest", PassedChecks(tmp_path), lambda _part: None)
+
+
+@pytest.mark.slow
+def test_an_own_build_of_the_pin_keeps_its_labels_without_an_installed_pin(unpinned, monkeypatch):
+    monkeypatch.setattr(comparison, "reference_folder", lambda: None)
+    monkeypatch.setattr(location, "COMMIT", devices.library_commit()[:7])  # A build without git has no commit.
+    assert unpinned.deviation("f16") == comparison.NO_DEVIATION
+    others = {"COMMIT": "other", "VERSION": "other", "SIGNATURE": "other", "chosen_folder": location.loading_folder}
+    for name, value in others.items():
+        with monkeypatch.context() as patch:
+            patch.setattr(location, name, value)
+            assert unpinned.deviation("f16").graph, name
+
+
+def test_the_pin_is_asked_only_once_about_a_new_architecture(unpinned, tmp_path, monkeypatch):
+    reports = [child.ChildReport({"signature": "a" * 24}, ""), child.ChildReport({}, "unknown model architecture: 'x'")]
+    monkeypatch.setattr(comparison, "reference_folder", lambda: tmp_path)
+    monkeypatch.setattr(comparison, "run_child", Mock(side_effect=reports))
+    assert unpinned.deviation("f16") == unpinned.deviation("f16") == comparison.Deviation("a" * 12, "a" * 24)
 
 
 def test_the_pin_starts_no_check_and_keeps_its_released_labels(model, monkeypatch):

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from meshd.errors import ModelRefused
-from meshd.inference.llama_engine import location
+from meshd.inference.llama_engine import devices, location
 from meshd.inference.llama_engine.conformance.assumptions import Feature
 from meshd.inference.llama_engine.conformance.child import run_child
 from meshd.inference.llama_engine.conformance.identity import identity_of, reference_folder, unpinned_identity
@@ -26,6 +26,7 @@ _SIGNATURE_TIMEOUT_S: Final = 120.0
 _CONFIRMATION_TIMEOUT_S: Final = 3600.0
 _LOAD_PROGRESS_FRACTION: Final = 0.2  # The comparison counts for at most this fraction of a load.
 _HASH_DIGITS: Final = 12  # A signature is two hashes of this length: one of the graph and one of the state format.
+_NEW_ARCHITECTURE: Final = "unknown model architecture"
 _NO_EXCHANGE: Final = "KV caches are not exchanged with nodes that use the pinned one"
 _NOT_EXACT: Final = f"{_NO_EXCHANGE}, and a failover to them may change tokens"
 
@@ -63,16 +64,23 @@ class ModelComparison:
             return NO_DEVIATION
         if not (supports(Feature.OWN_GRAPHS) and supports(Feature.MAPPED_WEIGHTS)):
             return _unknown(identity, identity, "its graphs cannot be inspected")
-        own, fault = self._signature(location.loading_folder(), identity, kv_type)
+        pinned = reference_folder()
+        if pinned is None and self._is_build_of_pin(identity):
+            return NO_DEVIATION
+        own, fault = self._signature(location.loading_folder(), identity, self._folder, kv_type)
         if not own:
             return _unknown(identity, identity, fault)
+        return self._compare(own, pinned, kv_type)
+
+    def _compare(self, own: str, pinned: Path | None, kv_type: str) -> Deviation:
+        """Return how the signature ``own`` differs from that of the library in the folder ``pinned``."""
         graph = own[:_HASH_DIGITS]
-        if (pinned := reference_folder()) is None:
-            return _unknown(graph, own, "that is not installed")
-        wanted, fault = self._signature(pinned, identity_of(pinned), kv_type)
+        if pinned is None:
+            return _unknown(graph, own, "it is not installed")
+        wanted, fault = self._signature(pinned, identity_of(pinned), self._folder, kv_type)
         if wanted:
             return _difference(own, wanted)
-        is_new = "unknown model architecture" in fault  # No node with the pinned library can hold this model.
+        is_new = _NEW_ARCHITECTURE in fault  # No node with the pinned library can hold this model.
         return Deviation(graph, own) if is_new else _unknown(graph, own, fault)
 
     def confirm_sharding(self, survey: Survey | None, deviation: Deviation) -> None:
@@ -101,21 +109,33 @@ class ModelComparison:
         passed_s = time.monotonic() - self._began
         self._progress(_LOAD_PROGRESS_FRACTION * passed_s / (passed_s + _SIGNATURE_TIMEOUT_S))
 
-    def _signature(self, library: Path, identity: str, kv_type: str) -> tuple[str, str]:
-        """Return the model's signature with ``library`` and "", or else "" and the reason why there is none."""
-        check = "signature", self._digest, identity, kv_type
+    def _is_build_of_pin(self, identity: str) -> bool:
+        """Whether the library is the user's own build of the pinned release, such as one in LLAMA_CPP_LIB_PATH.
+
+        A library that was chosen with ``--llama`` is meant to differ, and the tiny Llama may not show where.
+        """
+        library = location.loading_folder()
+        has_version = devices.library_version() == location.VERSION
+        has_commit = devices.library_commit().startswith(location.COMMIT)
+        if library == location.chosen_folder() or not (has_version and has_commit):
+            return False
+        signature, _ = self._signature(library, identity)
+        return signature == location.SIGNATURE
+
+    def _signature(self, library: Path, identity: str, *arguments: str | Path) -> tuple[str, str]:
+        """Run `signature.py` with ``library``. Return its result and "", or else "" and the reason why there is none."""
+        check = "signature", self._digest, identity, arguments
+        if self._checks.has(*check, _NEW_ARCHITECTURE):
+            return "", _NEW_ARCHITECTURE
         if (known := self._checks.result_of(*check)) is not None:
             return f"{known:0{2 * _HASH_DIGITS}x}", ""
         child = run_child(
-            library,
-            "conformance.signature",
-            self._folder,
-            kv_type,
-            timeout_s=_SIGNATURE_TIMEOUT_S,
-            waiting=self._waiting,
+            library, "conformance.signature", *arguments, timeout_s=_SIGNATURE_TIMEOUT_S, waiting=self._waiting
         )
         if signature := child.values.get("signature", ""):
             self._checks.add(*check, result=int(signature, 16))
+        elif _NEW_ARCHITECTURE in child.fault:
+            self._checks.add(*check, _NEW_ARCHITECTURE)
         return signature, child.fault
 
 

@@ -30,8 +30,7 @@ def unpinned_identity() -> str:
     if location.library_folder() is None:
         return ""
     folder = location.loading_folder()
-    # pip may have replaced the pin, by compiling other bindings.
-    if folder == location.pinned_folder() and devices.library_version() == location.VERSION:
+    if folder == _installed_pin() and devices.library_version() == location.VERSION:
         return ""
     identity = identity_of(folder)
     pinned = reference_folder()
@@ -40,5 +39,12 @@ def unpinned_identity() -> str:
 
 def reference_folder() -> Path | None:
     """Return the folder of the pin with which this process's unpinned library can be compared, or None."""
-    pinned = location.pinned_folder()
+    pinned = _installed_pin()
     return None if pinned == location.loading_folder() else pinned
+
+
+def _installed_pin() -> Path | None:
+    """Return the pin's folder, or None if it is missing or pip has replaced it by compiling other bindings."""
+    compiled = location.compiled_folder()
+    is_replaced = compiled and not (compiled.parents[1] / f"llama_cpp_python-{location.BINDINGS}.dist-info").exists()
+    return None if is_replaced else location.pinned_folder()

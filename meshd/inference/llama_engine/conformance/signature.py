@@ -1,7 +1,8 @@
-"""Hashes what a library computes and stores for one model: ``python -m …conformance.signature FOLDER KV_TYPE``.
+"""Hashes what a library computes and stores for one model: ``python -m …conformance.signature [FOLDER KV_TYPE]``.
 
 llama.cpp builds the whole model's graphs without its weights, so every shard gets the same result. Unlike the hashes
-in `survey/trace.py`, these identify operators by name, and can be compared between libraries and devices.
+in `survey/trace.py`, these identify operators by name, and can be compared between libraries and devices. Without
+arguments, the model is the conformance check's tiny Llama.
 """
 
 from __future__ import annotations
@@ -61,7 +62,10 @@ def signature_of(piece: GgufSlice, kv_type: int, sessions: int) -> str:
 
 
 def probe_signature() -> str:
-    """Return the signature of the conformance check's tiny Llama."""
+    """Return the signature of the conformance check's tiny Llama.
+
+    It is the same on all little-endian platforms, because no node is computed and no parameter depends on rounding.
+    """
     return signature_of(probe_model(Path()), F16, 2)
 
 
@@ -129,4 +133,7 @@ def main(folder: Path, kv_type: str) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), sys.argv[2])
+    if sys.argv[1:]:
+        main(Path(sys.argv[1]), sys.argv[2])
+    else:
+        report("signature", probe_signature())
