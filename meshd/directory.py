@@ -136,10 +136,13 @@ class Member:
     @property
     def may_return(self) -> bool:
         """Whether the member could return from an outage: it is not known to have exited, and was not rejected."""
-        # At a remote member's public address, it may be the router that refuses connections.
+        return not (self.has_left or self.refuses) and self.admitted is not False
+
+    @property
+    def may_return_behind_router(self) -> bool:
+        """Whether the member is remote and could return even if connections are refused, which its router may be doing."""
         is_behind_router = self.advert.outside is not None and self.far_ms > 0
-        has_exited = self.has_left or (self.refuses and not is_behind_router)
-        return not has_exited and self.admitted is not False
+        return is_behind_router and not self.has_left and self.admitted is not False
 
     @property
     def reported_state(self) -> NodeStatus:

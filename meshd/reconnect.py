@@ -51,9 +51,14 @@ class ReconnectDeadline:
     def extend(self, by_s: float) -> None:
         self._until += by_s
 
-    def renew(self, members: Iterable[Member], now: float) -> list[Member]:
-        """Extend the deadline if gossip expects any of ``members`` back, and return the members still worth waiting for."""
-        possible = [member for member in members if member.may_return]
+    def renew(self, members: Iterable[Member], now: float, *, doubt_routers: bool = False) -> list[Member]:
+        """Extend the deadline if gossip expects any of ``members`` back, and return the members still worth waiting for.
+
+        With ``doubt_routers``, a refused connection to a remote member's public address does not prove that it exited.
+        """
+        possible = [
+            member for member in members if member.may_return or (doubt_routers and member.may_return_behind_router)
+        ]
         if awaited := {member.node_id for member in possible if member.awaited}:
             self._nodes |= awaited
             self._until = max(self._until, now + GRACE_S)

@@ -197,7 +197,7 @@ class RequestForwarder:
 
         The result is empty after the timeout, or once this node has loaded the model itself.
         """
-        while expected := reconnect_deadline.renew(self._members(lost), trio.current_time()):
+        while expected := reconnect_deadline.renew(self._members(lost), trio.current_time(), doubt_routers=True):
             if can_serve_alone(self._directory(), digest):
                 break
             await trio.sleep(RECONNECT_DELAY_S)

@@ -34,6 +34,7 @@ from meshd.errors import (
     WrongPeer,
 )
 from meshd.links.interface import Link, Message, Stream
+from meshd.reconnect import RECONNECT_TIMEOUT_S, ReconnectDeadline
 from meshd.vocabulary import Endpoint, LayerRange, NodeId
 from tests.api.forwarding import N3, ROOM, Client, room_on
 from tests.api.rig import SPEC, Rig, member
@@ -94,6 +95,26 @@ def test_what_a_peer_did_is_not_the_clients_affair(problem: PeerError) -> None:
 
     trio.run(main)
     assert links.asked == [N2] * (2 if isinstance(problem, LinkLost) else 1)  # a link alone may have broken
+
+
+def test_only_the_forwarder_waits_for_a_remote_node_that_refuses_connections() -> None:
+    near = member(N2, "n2", (0, 30))
+    remote = replace(
+        near, advert=replace(near.advert, outside=Endpoint("home.example", 7000)), far_ms=40.0, refuses=True
+    )
+    deadline = ReconnectDeadline()
+    deadline.lost(N2, 0.0)
+    assert not remote.may_return
+    assert deadline.renew([remote], 0.0) == []
+    room = Directory(N1).replace([member(N1, "n1", None), remote])
+    passer = RequestForwarder(Refusing(LinkLost("refused")), lambda: room)  # type: ignore[arg-type]  # only `get` is used
+
+    async def main() -> None:
+        with pytest.raises(NotReady):
+            await passer(Request("POST", "/chain", body=b"{}"), Client(), digest="", deadline_s=None)
+        assert trio.current_time() >= RECONNECT_TIMEOUT_S
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
 def test_the_error_says_when_there_is_no_other_entry() -> None:
