@@ -26,6 +26,7 @@ from meshd.install.llama_choice import PINNED, LlamaChoice
 from meshd.install.shell import kill_tree
 from meshd.links.codec import Packed
 from meshd.links.interface import Links, Message, Stream
+from meshd.links.pacing import paced_pieces
 from meshd.models.storage.store import LocalModel
 from meshd.signals import Signal
 from meshd.system.job_lines import JobLine
@@ -218,8 +219,9 @@ class EngineSupply:
             async with self._sending, await path.open("rb") as file:
                 with contextlib.suppress(trio.TooSlowError):
                     while data := await file.read(CHUNK_BYTES):
-                        with trio.fail_after(PIECE_TIMEOUT_S):
-                            await stream.send(Message(_PIECE_KIND, {}, data))
+                        for piece in paced_pieces(data, stream.background_bytes_per_s):
+                            with trio.fail_after(PIECE_TIMEOUT_S):
+                                await stream.send(Message(_PIECE_KIND, {}, piece))
                     await stream.end()
                     return
         except OSError:

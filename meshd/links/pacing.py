@@ -12,6 +12,7 @@ lets the link drain after each round of bursts, and sends a ping without data. O
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Iterator
 from statistics import median
 from typing import Final
 
@@ -31,6 +32,18 @@ _MAX_BACKOFF: Final = 0.5
 _MAX_GROWTH: Final = 1.5
 # Pacing continues this long after a request, because the next often follows. A report of idleness is valid as long.
 LINGER_S: Final = 1.0
+# A paced message takes about this long to send, unless it would be smaller than the minimum.
+_PIECE_S: Final = 0.1
+_MIN_PIECE_BYTES: Final = 32 << 10
+
+
+def paced_pieces(data: bytes, bytes_per_s: Callable[[], float]) -> Iterator[bytes]:
+    """Yield ``data`` in pieces that suit the current rate, because receivers time out if no whole message arrives."""
+    at = 0
+    while at < len(data):
+        size_bytes = int(min(len(data), max(_MIN_PIECE_BYTES, bytes_per_s() * _PIECE_S)))
+        yield data[at : at + size_bytes]
+        at += size_bytes
 
 
 class Pacer:
@@ -58,7 +71,9 @@ class Pacer:
 
     def bytes_per_s(self, now: float) -> float:
         """Return the send rate to expect even if acknowledgements are late. It is infinite if no request runs."""
-        return math.inf if self._busy_at < now - LINGER_S else self.burst_bytes / BURST_INTERVAL_S
+        # Only a later pong shows that the peer's request has ended.
+        has_ended = self._busy_at < min(now - LINGER_S, self._acked_at)
+        return math.inf if has_ended else self.burst_bytes / BURST_INTERVAL_S
 
     @property
     def needs_baseline(self) -> bool:

@@ -1,13 +1,18 @@
 """A long download over a link: in wide frames, and at a pace that leaves the network's queue short."""
 
 import random
+from contextlib import suppress
 
 import pytest
 import trio
 
+from meshd.errors import MeshdError
 from meshd.links.flow_control import MAX_IN_FLIGHT_BYTES, MIN_IN_FLIGHT_BYTES
 from meshd.links.interface import Message
 from meshd.links.multiplex import Multiplexer
+from meshd.models.sharing.messages import LARGE_PIECE_BYTES, FilePiece
+from meshd.models.sharing.server import MAX_STREAMS, ShareServer
+from meshd.models.sharing.transfer import stalled
 from meshd.vocabulary import MB
 from tests.links.link_pair import Ends, Radio, run
 
@@ -100,6 +105,38 @@ def test_a_background_transfer_yields_only_while_one_end_serves_a_request(busy_e
             far.waits_s.clear()
             await utilisation(stream)
             assert max(far.waits_s) < 0.005
+            nursery.cancel_scope.cancel()
+
+    run(test, mock_clock=True)
+
+
+@pytest.mark.parametrize(("streams", "link_age_s"), [(1, 0.0), (1, 1.5), (MAX_STREAMS, 1.5)])
+def test_weights_at_the_lowest_pace_do_not_count_as_stalled(streams, link_age_s):
+    weights = random.Random(1).randbytes(LARGE_PIECE_BYTES)
+
+    async def give(stream):
+        with suppress(MeshdError):
+            await ShareServer(None, tuple)._give(stream, 0, 0, weights)
+
+    async def fetch(link):
+        stream = await link.open(Message("ask"))
+        await stream.end()
+        received = b""
+        for _ in range(2):
+            with stalled():
+                piece = FilePiece.read_untrusted(await stream.receive())
+            assert piece.at == len(received)
+            received += piece.data
+        assert weights.startswith(received)
+
+    async def test():
+        async with trio.open_nursery() as nursery:
+            ends = Ends(nursery, *Radio.pair(80_000, 0.005), give)
+            ends.busy.add("dialler")
+            await trio.sleep(link_age_s)
+            async with trio.open_nursery() as fetches:
+                for _ in range(streams):
+                    fetches.start_soon(fetch, ends.dialler)
             nursery.cancel_scope.cancel()
 
     run(test, mock_clock=True)

@@ -21,6 +21,7 @@ import trio
 
 from meshd.errors import Busy, ModelNotFound, ModelRefused, StoreMissing
 from meshd.links.interface import Message, Stream
+from meshd.links.pacing import paced_pieces
 from meshd.models.eviction import notices
 from meshd.models.files import disk_errors
 from meshd.models.formats.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, TensorInfo, read_capped
@@ -214,8 +215,10 @@ class ShareServer:
 
     async def _give(self, stream: Stream, index: int, at: int, data: bytes) -> None:
         stream.deprioritise()
-        await _send(stream, FilePiece(index, at, data).message())
-        self.sent_bytes += len(data)
+        for piece in paced_pieces(data, stream.background_bytes_per_s):
+            await _send(stream, FilePiece(index, at, piece).message())
+            at += len(piece)
+            self.sent_bytes += len(piece)
 
 
 async def _send(stream: Stream, message: Message) -> None:
