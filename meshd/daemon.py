@@ -460,8 +460,7 @@ class Daemon:
         return any(each.in_flight or each.running for host in self.hosts for each in (host.chain, host.embeddings))
 
     def _passes_tokens(self) -> bool:
-        """Whether a request runs through this node. One that still waits for its model's weights does not count."""
-        return any(host.chain.running or host.chain.streams for host in self.hosts)
+        return any(host.chain.passes_tokens for host in self.hosts)
 
     def _metrics(self) -> Response:
         from meshd.api.metrics.collector import RoomCollector, scrape  # noqa: PLC0415 - most nodes are never scraped

@@ -18,6 +18,7 @@ from meshd.background_policy import Activity
 from meshd.chain.drafts.guesses import DraftSource
 from meshd.chain.entry.entry import Entry, EntryParts
 from meshd.chain.entry.entry_log import EntryLog
+from meshd.chain.entry.replicas import awaits_weights
 from meshd.chain.entry.route_choice import RouteChooser
 from meshd.chain.messages import Ask, ChainMessage, ForEntry, LossReason, Need, Step, Transcribe, Void
 from meshd.chain.relay.relay import Relay, StateSource
@@ -69,6 +70,8 @@ class ChainService:
         planned_context: Callable[[], int] = lambda: 0,
     ) -> None:
         self._self = self_id = roster.self_id
+        self._roster = roster
+        self._served = served
         self._relay = Relay(
             self_id,
             served,
@@ -162,6 +165,13 @@ class ChainService:
     def streams(self) -> int:
         """The number of open chain streams."""
         return self._streams.streams
+
+    @property
+    def passes_tokens(self) -> bool:
+        """Whether a request runs through this node. One that waits for its model's weights does not count."""
+        if not (self.running or self.streams) or (spec := self._served.spec) is None:
+            return False
+        return not awaits_weights(self._roster.directory, spec.digest)
 
     @property
     def counters(self) -> Mapping[str, int]:

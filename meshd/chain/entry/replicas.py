@@ -45,6 +45,15 @@ def _arrival(member: Member, digest: str) -> Arrival | None:
     return None
 
 
+def awaits_weights(directory: Directory, digest: str) -> bool:
+    """Return whether a node is loading layers that no node can run yet, so that the model's requests are stalled."""
+    usable = (member for member in directory.members.values() if member.is_present and member.admitted is not False)
+    offers = [offer for member in usable if (offer := member.advert.offer).digest == digest]
+    loading = [offer.loading.layers for offer in offers if offer.loading]
+    loaded = [offer.layers for offer in offers if offer.layers]
+    return bool(loading and absent(loading, loaded + spared(directory, digest)))
+
+
 def spared(directory: Directory, digest: str) -> list[LayerRange]:
     """Return the layer ranges that spares can run from their disks."""
     return [layers for spare in directory.spares(digest) if (layers := spare.advert.offer.layers)]

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 import trio
 
 from meshd.chain.request import GenerationRequest
 from meshd.errors import DeadlineExceeded, StageUnavailable
 from meshd.inference.hash_engine import reference
-from meshd.vocabulary import LayerRange, Loading
+from meshd.vocabulary import LayerRange, Loading, NodeStatus
 from tests.chain.room import LAYERS, Room, open_room, run
 
 PROMPT = tuple(b"The capital of France is")
@@ -141,5 +143,36 @@ def test_a_node_that_has_just_started_may_load_them_soon() -> None:
                 nursery.start_soon(load)
                 out = await room.ask(9, GenerationRequest(PROMPT, 3, deadline_s=60.0))
             assert out.tokens == reference(PROMPT, 3, LAYERS)
+
+    run(main)
+
+
+def test_a_request_that_waits_for_weights_does_not_slow_their_transfer() -> None:
+    async def main() -> None:
+        async with open_room() as room, trio.open_nursery() as nursery:
+            back = LayerRange(6, 12)
+            entry = (await room.add(1, LayerRange(0, 6), step_ms=100)).service
+            await room.add(2, back)
+            (await room.add(3, None)).loading = Loading(back, "fetching", 0.1)
+            room.publish()
+            assert not entry.passes_tokens
+            decodes = trio.Event()
+            nursery.start_soon(
+                lambda: room.ask(
+                    1, GenerationRequest(PROMPT, 50, deadline_s=60.0), on_token=lambda _count: decodes.set()
+                )
+            )
+            await decodes.wait()
+            assert entry.passes_tokens
+            room.kill(2)
+            first, lost, fetching = room.directory.members.values()
+            in_outage = replace(lost, state=NodeStatus.DEAD, awaited=True, refuses=False)
+            room.directory = room.directory.replace([first, in_outage, fetching])
+            await trio.sleep(1.0)
+            assert entry.running
+            assert not entry.passes_tokens
+            await room.add(4, back)
+            assert entry.passes_tokens
+            nursery.cancel_scope.cancel()
 
     run(main)
