@@ -208,9 +208,9 @@ class PeerLink:
 
     @property
     def _is_superseded(self) -> bool:
-        """Whether this connection has no streams, and new ones would use another connection."""
+        """Whether this connection has no streams, and new ones would use another connection that still responds."""
         newest = next((link for link in reversed(self.siblings) if link.usable), self)
-        return self is not newest and not self.streams
+        return self is not newest and not self.streams and not newest.stuck(trio.current_time())
 
     def _hurry_pings(self) -> None:
         """Wake the ping task of each connection to this peer that has become watched since its last ping."""
@@ -296,6 +296,9 @@ class PeerLink:
                 stream.break_off(lost)
             self._streams.clear()
             self.senders.unpark_all()
+            # What ended this connection may have broken the others, which could be far from their next ping.
+            for link in self.siblings:
+                link._ping_wakeup.unpark_all()
             self.bulk_link, self.when_stuck, self.siblings = None, _nothing, ()
             transport, self._transport = self._transport, ClosedTransport()
             await trio.aclose_forcefully(transport)

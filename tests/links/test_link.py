@@ -15,7 +15,7 @@ from meshd.links.interface import Link, Message, Stream
 from meshd.links.link import PeerLink
 from meshd.links.multiplex import Multiplexer, Pinged
 from meshd.links.stream import PeerStream
-from tests.links.link_pair import B, ends, run
+from tests.links.link_pair import B, Ends, Radio, ends, ignore, run
 
 
 async def echo(stream: PeerStream) -> None:
@@ -344,14 +344,42 @@ def test_a_duplicate_connection_is_pinged_quickly_only_while_it_is_in_use() -> N
             watched, duplicate, newest = links
             async with watched.watch():
                 await trio.sleep(0.1)
-                assert [await pongs_in_two_seconds(link) for link in links] == [8, 1, 8]
+                assert [await pongs_in_two_seconds(link) for link in links] == [8, 0, 8]
                 with await second.acceptor.open(Message("step")):
                     await trio.testing.wait_all_tasks_blocked()
                     assert await pongs_in_two_seconds(duplicate) == 8
                 await trio.sleep(2.0)
-                assert await pongs_in_two_seconds(duplicate) == 1
+                assert await pongs_in_two_seconds(duplicate) == 0
                 newest.close("reset")
-                assert await pongs_in_two_seconds(duplicate) == 8
+                assert await pongs_in_two_seconds(duplicate) == 9  # The reset causes one ping at once.
+
+    run(test, mock_clock=True)
+
+
+@pytest.mark.parametrize("is_reset", [False, True])
+def test_a_duplicate_connection_does_not_hide_that_its_peer_is_gone(is_reset: bool) -> None:
+    async def test() -> None:
+        async with trio.open_nursery() as nursery:
+            paths = [Radio.pair(1e6, 0.001) for _ in range(2)]
+            links = [Ends(nursery, *path, ignore).dialler for path in paths]
+            for link in links:
+                link.siblings = links
+            duplicate, newest = links
+            await trio.sleep(1.0)
+            for _, far in paths:
+                far.jitter_s = lambda: 1000.0
+            if is_reset:
+                newest.close("reset")
+                await trio.sleep(2.0)
+                assert duplicate.stuck(trio.current_time())
+            else:
+                async with newest.watch():
+                    await newest.closed()
+                assert duplicate.stuck(trio.current_time())
+                with trio.fail_after(1.5):
+                    async with duplicate.watch():
+                        await duplicate.closed()
+            nursery.cancel_scope.cancel()
 
     run(test, mock_clock=True)
 
