@@ -27,6 +27,7 @@ from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sharing.promises import ask_for_promises
 from meshd.models.sharing.server import ShareServer
 from meshd.models.storage.store import ModelStore
+from meshd.node.disk_watch import DiskWatch
 from meshd.signals import Signal
 from meshd.status.model import NO_REASON
 from meshd.vocabulary import Advert, LayerRange, NodeId
@@ -189,6 +190,9 @@ class Device:
         self.editor = ListEditor(roster, nursery, hosting=hosting, **parts)
         ListReporter(roster, hosting=hosting, editor=self.editor, engines=None, **parts)
         await nursery.start(hosting.run)
+        disk_watch = DiskWatch(self.store, self.home, hosts.folders)
+        disk_watch.changed.subscribe(hosts.note_store_change)
+        nursery.start_soon(disk_watch.run)
         nursery.start_soon(self.service.run)
         nursery.start_soon(self.service.saver.run)
 
