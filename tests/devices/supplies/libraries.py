@@ -67,13 +67,6 @@ def _kernels(variants):
     return ("ggml-base", *(f"ggml-cpu-{variant}" for variant in variants))
 
 
-def own_kernels():
-    """Return the parts that hold ggml and its best kernels for this CPU."""
-    flags = Path("/proc/cpuinfo").read_text().split()
-    *_, best = (variant for variant, flag in VARIANTS[platform.machine()].items() if flag in flags)
-    return _kernels([best])
-
-
 def compile_into(folder, source, root, options, script, *steps):
     """Compile ``source`` into ``folder / "bin"``, reusing what is up to date there.
 
@@ -128,7 +121,9 @@ def archive(target):
 
 def own_archive():
     """Return the path of an archive for this Linux and this processor, whose kernels are optimised like the official ones."""
-    steps = (("-O3 -DNDEBUG", own_kernels()), ("-O2 -DNDEBUG", (*LLAMA, *MTMD)))
+    flags = Path("/proc/cpuinfo").read_text().split()
+    *_, best = (variant for variant, flag in VARIANTS[platform.machine()].items() if flag in flags)
+    steps = (("-O3 -DNDEBUG", _kernels([best])), ("-O2 -DNDEBUG", (*LLAMA, *MTMD)))
     return _built(None, ("-DLLAMA_BUILD_MTMD=ON",), steps)
 
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from tests.devices.supplies import conda
 from tests.devices.supplies.cache import cached, llama_source, run
-from tests.devices.supplies.libraries import LLAMA, OPTIONS, PRECOMPILE, compile_into, own_kernels
+from tests.devices.supplies.libraries import OPTIONS, PRECOMPILE, compile_into
 
 
 class Patch(NamedTuple):
@@ -62,7 +62,7 @@ def _apply(source, patches):
 
 
 @cached
-def _patched(folder, pinned, common, changes, kernels):
+def _patched(folder, pinned, common, changes, options):
     """All variants share one build tree, so each compiles only the files that its patches affect."""
     source = shutil.copytree(pinned, folder / "source")
     build = folder / "build"
@@ -71,12 +71,7 @@ def _patched(folder, pinned, common, changes, kernels):
     for name, patches in changes.items():
         originals = {source / patch.file: (source / patch.file).read_text() for patch in patches}
         _apply(source, patches)
-        # The parts in `LLAMA` do not track headers, so a variant that changes one comes last and starts afresh.
-        if any(file.suffix == ".h" for file in originals):
-            shutil.rmtree(build)
-            build.mkdir()
-        (source / "src" / "llama.cpp").touch()  # It includes the version.
-        compile_into(build, source, None, OPTIONS, PRECOMPILE, ("-O0 -DNDEBUG", (*kernels, *LLAMA)))
+        compile_into(build, source, None, options, PRECOMPILE, ("-O0 -DNDEBUG", ["llama"]))
         (build / "bin").rename(folder / name)
         for file, text in originals.items():
             file.write_text(text)
@@ -86,7 +81,8 @@ def _patched(folder, pinned, common, changes, kernels):
 
 def patched(name):
     """Return the folder with the libraries of one of `CHANGES`. They are not optimised, and lack libmtmd."""
-    return _patched(llama_source(), MINOR_RELEASE, CHANGES, own_kernels()) / name
+    options = (*OPTIONS, "-DGGML_CPU_ALL_VARIANTS=OFF")
+    return _patched(llama_source(), MINOR_RELEASE, CHANGES, options) / name
 
 
 @cached
