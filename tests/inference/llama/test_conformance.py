@@ -269,3 +269,15 @@ def test_the_pin_confirms_a_survey_from_another_library(tmp_path):
     write_manifest(pulled.path, replace(pulled.manifest, survey=survey))
     with pytest.raises(ModelRefused, match="pull it again"):
         described(pulled.path)
+
+
+def test_kernels_that_are_compiled_after_the_check_are_checked_too(tmp_path, monkeypatch, request):
+    failed = tuple(each for each in verdict.ASSUMPTIONS if each.name == "kernel_results")
+    monkeypatch.setattr(verdict, "check", Mock(side_effect=[verdict.Verdict(), verdict.Verdict(failed)]))
+    monkeypatch.setattr(verdict, "unpinned_identity", lambda: "another")
+    monkeypatch.setattr(verdict, "PassedChecks", lambda _root: PassedChecks(tmp_path))
+    request.addfinalizer(verdict._remembered_verdict.cache_clear)
+    with monkeypatch.context() as without_kernels:
+        without_kernels.setattr(verdict.build, "find", lambda _target: None)
+        assert verdict.supports_kernels()
+    assert not verdict.supports_kernels()

@@ -16,6 +16,7 @@ from meshd.inference.llama_engine import location
 from meshd.inference.llama_engine.conformance.assumptions import ASSUMPTIONS, REMEDY, Assumption, Feature, lost_features
 from meshd.inference.llama_engine.conformance.child import run_child
 from meshd.inference.llama_engine.conformance.identity import unpinned_identity
+from meshd.inference.llama_engine.kernels import build
 from meshd.inference.passed_checks import PassedChecks
 
 # The check takes about a second of a desktop's core, most of it for imports.
@@ -84,18 +85,26 @@ def _remembered_verdict() -> Verdict:
     if not identity:
         return Verdict()
     checks = PassedChecks(location.engines_folder())
-    failed_bits = checks.result_of("conformance", identity)
+    # Only kernels that are already compiled can be checked.
+    key = "conformance", identity, [target.file for target in build.own_targets() if build.find(target)]
+    failed_bits = checks.result_of(*key)
     if failed_bits is not None:
         return Verdict(tuple(each for bit, each in enumerate(ASSUMPTIONS) if failed_bits >> bit & 1))
     verdict = check(location.loading_folder())
     if not verdict.refusal:
-        checks.add("conformance", identity, result=sum(1 << ASSUMPTIONS.index(each) for each in verdict.failed))
+        checks.add(*key, result=sum(1 << ASSUMPTIONS.index(each) for each in verdict.failed))
     return verdict
 
 
 def supports(feature: Feature) -> bool:
     """Whether this process's library meets the assumptions that ``feature`` needs."""
     return feature not in lost_features(own_verdict().failed)
+
+
+def supports_kernels() -> bool:
+    """Whether the library works with meshd's kernels. It is checked again if they were compiled after its last check."""
+    _remembered_verdict.cache_clear()
+    return supports(Feature.KERNELS)
 
 
 def require_feature(feature: Feature) -> None:

@@ -7,8 +7,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.conformance.assumptions import REMEDY, Feature
-from meshd.inference.llama_engine.conformance.verdict import supports
+from meshd.inference.llama_engine.conformance.assumptions import REMEDY
+from meshd.inference.llama_engine.conformance.verdict import supports_kernels
 from meshd.inference.llama_engine.kernels.build import Target
 from meshd.inference.llama_engine.kernels.native import Kernels, working_kernels
 from meshd.inference.llama_engine.library import used_features
@@ -58,10 +58,10 @@ def choose_kernels(setting: str, gpu: str, supply: Callable[[Target], None] | No
         return KernelChoice(None)
     if setting == LIBRARY_KERNELS:
         return KernelChoice(None, "`--kernels library` is set")
-    if not supports(Feature.KERNELS):
-        return KernelChoice(None, f"this llama.cpp does not work with them; {REMEDY}")
     try:
         kernels, faults = working_kernels(used_features(), supply)
     except EngineFailed as error:
         return KernelChoice(None, error.message)
+    if not supports_kernels():
+        return KernelChoice(None, f"this llama.cpp does not work with them; {REMEDY}")
     return KernelChoice(kernels, passed_over=faults)

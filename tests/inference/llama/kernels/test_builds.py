@@ -154,7 +154,7 @@ def test_kernels_that_fail_their_check_give_way_to_the_next_best_with_a_warning(
 
     monkeypatch.setattr(sys, "platform", "linux")
     monkeypatch.setattr(native, "_checked", checked)
-    monkeypatch.setattr(choice, "supports", lambda _feature: True)
+    monkeypatch.setattr(choice, "supports_kernels", lambda: True)
     monkeypatch.setattr(choice, "used_features", lambda: {"AVX2", "FMA", "F16C", *features.split()})
     chosen = choice.choose_kernels("auto", gpu="")
     (warning,) = chosen.warnings(())
