@@ -225,6 +225,8 @@ class _ModelRouting:
     searched: object = None
     found: list[Route] = field(default_factory=list)
     begun: Counter[Route] = field(default_factory=Counter)
+    # This counts the requests that took other routes since each route's last one.
+    skipped: Counter[Route] = field(default_factory=Counter)
     turns: RoundRobin = field(default_factory=RoundRobin)
     # This is the most recent promising route that divides the layers among several replicas.
     split: Split | None = None
@@ -359,7 +361,9 @@ class BanditPlanner:
     def begin(self, route: PlannedRoute, now: float) -> None:
         """Record that a request has started on ``route``, which adds to the load of the route's nodes."""
         self._last_now = now
-        self._routing_of(route.digest).begun[route.hops] += 1
+        model = self._routing_of(route.digest)
+        model.begun[route.hops] += 1
+        model.skipped = Counter({hops: model.skipped[hops] + 1 for hops in model.found if hops != route.hops})
         for hop in route.hops:
             self._outstanding[hop.node_id] = self._outstanding.get(hop.node_id, 0) + 1
 
@@ -487,18 +491,25 @@ class BanditPlanner:
         """Return the candidates that may be about the fastest for a request in an idle room.
 
         An unmeasured route is worth exploring if its estimate is about the best, or far better than every measurement.
+        Both can be wrong, so any other route is retried too, as often as `MIN_RELATIVE_SPEED` allows on average.
         """
-        epoch = self._routing_of(digest).topology.epoch
+        model = self._routing_of(digest)
         estimated_s = {each.hops: work.response_tokens / each.prior_tps for each in candidates}
-        measured_s = {}
+        expected_s = {hops: ADVERTISED_TOLERANCE * seconds for hops, seconds in estimated_s.items()}
+        promising = _near_best(estimated_s)
         for each in candidates:
-            arm = self._decoding.view(_node_set_key(digest, each.hops), epoch=epoch, now=now)
-            if arm.status == "proven" and arm.tps:
+            arm = self._decoding.view(_node_set_key(digest, each.hops), epoch=model.topology.epoch, now=now)
+            if arm.status == "proven":
+                promising.discard(each.hops)
+            elif each.arm.reporters:
+                arm = each.arm
+            if arm.tps:
                 prefill_s = route_cost(directory, each.hops, work).prefill_s(work)
-                measured_s[each.hops] = (prefill_s + work.response_tokens / arm.tps) / each.arm.success
-        cautious_s = {hops: ADVERTISED_TOLERANCE * seconds for hops, seconds in estimated_s.items()} | measured_s
-        fastest = _near_best(cautious_s) | (_near_best(estimated_s) - measured_s.keys())
-        return [each for each in candidates if each.hops in fastest]
+                expected_s[each.hops] = (prefill_s + work.response_tokens / arm.tps) / each.arm.success
+        credit_s = (1.0 - MIN_RELATIVE_SPEED) * min(expected_s.values()) / len(candidates)
+        overdue = {hops for hops, seconds in expected_s.items() if seconds <= credit_s * model.skipped[hops]}
+        eligible = _near_best(expected_s) | promising | overdue
+        return [each for each in candidates if each.hops in eligible]
 
     def _scored(
         self, directory: Directory, digest: str, found: Iterable[Route], holders: Iterable[Holder], now: float

@@ -113,3 +113,30 @@ def test_a_request_at_a_peer_without_layers_is_load_only_while_a_node_computes(q
     laptop = replace(laptop, advert=laptop.advert.as_entry_only())
     second = replace(peer(2, layer_ms=4, mbit=1000), health=Health(queue_depth=queue_depth))
     assert len(first_route(replace(LONG, prompt_len=900), peer(1, layer_ms=4), second, laptop)) == stages
+
+
+@pytest.mark.parametrize("fields", [{"layer_ms": 2.0}, {"claim_ratio": 0.25}])
+def test_a_replica_that_was_slow_once_is_retried(fields):
+    directory = room(member(1, (0, 30)), member(2, (0, 30), **fields))
+    assert served(BanditPlanner(seed=1), directory, [30, 60], range(300))[-10:] == [2] * 10
+
+
+@pytest.mark.parametrize(("explore_share", "nodes"), [(0.3, {1, 2, 3}), (0.0, {1})])
+def test_retrying_slow_replicas_costs_little(explore_share, nodes):
+    tps = [30, 20, 10]
+    taken = served(BanditPlanner(seed=1, explore_share=explore_share), lanes(3, [1.0, 1.5, 3.0]), tps, range(400))
+    assert set(taken) == nodes
+    assert len(taken) / sum(1 / tps[number - 1] for number in taken) >= 0.95 * tps[0]
+
+
+def test_measurements_count_although_requests_are_an_hour_apart():
+    assert served(BanditPlanner(seed=1), lanes(2, [1.0, 1.5]), [5, 20], range(0, 40 * 3600, 3600)).count(2) > 15
+
+
+def test_a_new_entry_node_in_an_idle_room_uses_shared_statistics():
+    directory = lanes(2, [1.0, 1.5])
+    old = BanditPlanner(seed=1)
+    served(old, directory, [5, 20], range(5))
+    new = BanditPlanner(seed=1, round_robin=True)
+    new.peer_stats.merge(node(2), old.report(5), 5)
+    assert served(new, directory, [5, 20], [5]) == [2]
