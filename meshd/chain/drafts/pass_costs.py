@@ -70,6 +70,7 @@ _CONFIDENCE_DECAY: Final = 0.007
 _MAX_ROW_COST: Final = 1.25
 # The measured cost of rolling back a rejected draft is capped at this multiple of a single-token pass.
 _MAX_ROLLBACK_COST: Final = 3.0
+_MAX_REPORTED_S: Final = 3600.0
 # A plan is reused until one of its inputs has changed by this fraction.
 _REPLAN_CHANGE: Final = 0.05
 # This plan sends a single draft token, in order to measure what drafting costs.
@@ -137,8 +138,8 @@ class PassCosts:
         """
         self._others = max(trace.others for trace in trail)
         self._drafting = drafting
-        links_s = STEP_OVERHEAD_S + max(0.0, elapsed_s - sum(trace.hold_ms for trace in trail) / 1000.0)
-        times = RouteCost(tuple(trace.compute_ms / 1000.0 for trace in trail), links_s)
+        links_s = STEP_OVERHEAD_S + max(0.0, elapsed_s - sum(_reported_s(trace.hold_ms) for trace in trail))
+        times = RouteCost(tuple(_reported_s(trace.compute_ms) for trace in trail), links_s)
         if self._alone and len(self._alone.stages_s) != len(trail):  # A failover has changed the number of stages.
             self._alone = self._overlapped = None
         if self._alone and rows > 1 and len(trail) > 1:
@@ -280,6 +281,11 @@ class PassCosts:
         if _MEMORY_BOUND_ROWS < rows <= NARROW_ROWS:
             share = max(share, self._row_cost.many * self._row_cost.trust)
         return 1.0 + (rows - 1) * share * (1 + self._others)
+
+
+def _reported_s(time_ms: float) -> float:
+    """Return a time that a stage reports in seconds, within a range in which planning cannot overflow."""
+    return min(max(0.0, round(time_ms / 1000.0, 9)), _MAX_REPORTED_S)
 
 
 def _bucket(value: float) -> int:

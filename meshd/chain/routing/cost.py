@@ -110,7 +110,7 @@ def load_factor(others: int) -> float:
 
     They share each batch. Every other request delays this one by an extra token, and is delayed by as much.
     """
-    return 1.0 + 2 * CPU_ROW_COST * others
+    return 1.0 + 2 * CPU_ROW_COST * max(0, others)
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +178,7 @@ def loaded_cost(directory: Directory, route: Route, work: RequestShape, running:
 def least_step_s(directory: Directory, route: Route, rows: int, row_bytes: int) -> float:
     """Return a lower bound on a decode step's time if ``rows`` is 1, and otherwise on prefilling ``rows`` tokens.
 
-    Stall detection multiplies it, so it leaves out load, jitter and assumed speeds, which would delay a failover.
+    Stall detection multiplies it, so it leaves out load, jitter and assumed paces, which would delay a failover.
     """
     cost = route_cost(directory, route, RequestShape(row_bytes=row_bytes), Pace.advertised)
     compute_s = cost.compute_s if rows == 1 else sum(cost.rows_s) * max(rows, _BENCHMARK_ROWS)

@@ -141,3 +141,12 @@ def test_windows_stop_on_a_link_that_is_slower_than_estimated():
         sent.append(1 + costs.best(0.6, 0.0, pipelines=False).window)
         costs.learn([Trace(5, 5, 0, True)] * 2, 0.01 + 0.05 * sent[-1], sent[-1], overlapped=False)
     assert max(sent) > 1 == max(sent[5:])
+
+
+def test_absurd_stage_times_still_give_a_plan():
+    for time_ms in (-1e308, -1e6, 0.0, 1e-310, 1e308):
+        costs = PassCosts(RowCost())
+        for rows in (1, 1, 2, 1):
+            trail = [Trace(time_ms if rows == 1 else 5, time_ms, 0, True)] * 2
+            costs.learn(trail, 0.01, rows, overlapped=False, drafting=[1])
+            assert costs.best(0.7, 0.005, pipelines=True).gain >= 1.0

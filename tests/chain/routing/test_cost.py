@@ -140,3 +140,7 @@ def test_a_new_entry_node_in_an_idle_room_uses_shared_statistics():
     new = BanditPlanner(seed=1, round_robin=True)
     new.peer_stats.merge(node(2), old.report(5), 5)
     assert served(new, directory, [5, 20], [5]) == [2]
+
+
+def test_a_peer_that_reports_a_negative_load_counts_as_idle():
+    assert first_route(CHAT, peer(1), replace(peer(2, layer_ms=2), health=Health(in_flight=-2))) == WHOLE
