@@ -28,13 +28,13 @@ class MemoryRead:
 class ExpectedSpeed:
     """The expected time of one token, made up of a network hop for each stage and the reads of weights."""
 
-    stages: int
-    hop_us: int
+    latency_us: int
+    wire_us: int  # This is the time to transmit the token's activations over all links.
     reads: tuple[MemoryRead, ...]
 
     @property
     def hops_us(self) -> int:
-        return self.stages * self.hop_us
+        return self.latency_us + self.wire_us
 
     @property
     def token_us(self) -> int:
@@ -47,13 +47,14 @@ class ExpectedSpeed:
         return longest if longest.time_us >= self.hops_us else None
 
 
-def expected_speed(spec: ModelSpec, devices: Sequence[RoomDevice], rtt_us: int) -> ExpectedSpeed | None:
+def expected_speed(spec: ModelSpec, devices: Sequence[RoomDevice], rtt_us: int, link_us: int) -> ExpectedSpeed | None:
     """Return the per-token latency of the fastest route through devices of known speed, or None if they lack layers."""
     route = fastest_route(spec, [device for device in devices if device.ram_mb_per_s])
     if not route:
         return None
     hop_us = HOP_US + (rtt_us // 2 if len(route) > 1 else 0)
-    return ExpectedSpeed(len(route), hop_us, tuple(read for hop in route for read in _reads_of(spec, hop)))
+    memory_reads = tuple(read for hop in route for read in _reads_of(spec, hop))
+    return ExpectedSpeed(len(route) * hop_us, (len(route) - 1) * link_us, memory_reads)
 
 
 def _reads_of(spec: ModelSpec, hop: TimedHop) -> Iterator[MemoryRead]:

@@ -328,6 +328,7 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
     black_holes: list[str] | UnsetType = UNSET  # These peers do not receive the node's large packets.
     beacon_only: bool = False
     rtt_ms: float | None
+    link_bytes_per_s: int | UnsetType = UNSET  # This is omitted until it is measured.
     site: str | None = None
     far: bool = False
     capacity_mb: _Number

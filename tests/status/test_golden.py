@@ -20,7 +20,7 @@ from tests.status.rooms import ROOMS, reported
 ADDED = {"reason_code", "damage", "spare", "spare_token_ms", "spare_replicas", "without", "from_disk"}
 ADDED |= {"placement", "gpus", "ram_mb_per_s", "loaded", "no_spare", "disk_mb", "disk_free_mb", "kv_type"}
 ADDED |= {"reading", "last_read", "agent_requests"}
-ADDED |= {"cache_disk_mb", "ready_in_s", "spares", "trial"}
+ADDED |= {"cache_disk_mb", "ready_in_s", "spares", "trial", "link_bytes_per_s"}
 WIDTH = 150
 
 live = cache(reported)
@@ -49,8 +49,8 @@ def as_text(value, indent=""):
 
 
 def printed_as_for_older(name):
-    """What the commands print, but for the reasons and the estimate that an older node does not know."""
-    return printed(without_added(live(name), {"no_spare", "ready_in_s"}))
+    """What the commands print, but for the reasons and the estimates that an older node does not know."""
+    return printed(without_added(live(name), {"no_spare", "ready_in_s", "link_bytes_per_s"}))
 
 
 @pytest.mark.slow

@@ -196,7 +196,7 @@ def plan(
         spec,
         named=list(zip(names, timed, strict=True)),
         relative=relative,
-        rtts_ms={seen.name(peer.node_id): peer.rtt_ms for peer in seen.peers.peers if peer.rtt_ms} if seen else {},
+        peers={seen.name(peer.node_id): peer for peer in seen.peers.peers} if seen else {},
         own_name=seen.name(seen.own_id) if seen and seen.is_here else "",
         own_mb_per_s=lambda: here.ram_mb_per_s,
         drafter=_drafter(models[0], small, found, draft or here.settings.draft),

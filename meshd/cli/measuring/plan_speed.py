@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from statistics import median
 from typing import Any, Final
 
-from meshd.chain.routing.cost import HOP_OVERHEAD_S, RouteCost
+from meshd.chain.routing.cost import HOP_OVERHEAD_S, RouteCost, activation_bytes
 from meshd.chain.routing.draft_plan import speculative_token_s
 from meshd.cli.shared.speed import even_splits
 from meshd.models.sizes.experts import read_bytes
@@ -17,6 +17,7 @@ from meshd.planning.forecast import RoomPlan, gpu_name
 from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.planning.token_time import speeds_matter
+from meshd.status.documents import PeerEntry
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId
 
 _MIN_REPORTED_SPEEDUP: Final = 1.1
@@ -102,7 +103,7 @@ def plan_speed(
     named: Sequence[tuple[str, RoomDevice]],
     *,
     relative: Sequence[float],
-    rtts_ms: Mapping[str, float],
+    peers: Mapping[str, PeerEntry],
     own_name: str,
     own_mb_per_s: Callable[[], int],
     drafter: PlannedDrafter | None,
@@ -120,17 +121,21 @@ def plan_speed(
             if name != own_name:
                 assumed.append(name)
         devices.append(replace(device, node_id=NodeId(name), layers=seat.layers))
-    rtt_ms = median([rtts_ms[each.node_id] for each in devices if each.node_id in rtts_ms] or [0.0])
-    expected = expected_speed(spec, devices, round(1000 * rtt_ms))
+    holders = [peers[each.node_id] for each in devices if each.node_id in peers]
+    rtt_ms = median([each.rtt_ms for each in holders if each.rtt_ms] or [0.0])
+    rates = [each.link_bytes_per_s for each in holders if each.link_bytes_per_s]
+    link_s = activation_bytes(spec) / median(rates) if rates else 0.0
+    expected = expected_speed(spec, devices, round(1000 * rtt_ms), round(1e6 * link_s))
     # The cost of verifying extra draft tokens on a GPU is unknown.
     if expected is None or drafter is None or found.uses_gpus:
         return PlanSpeed(devices, assumed, expected, {})
     acceptance_rates = _DRAFT_HEAD_ACCEPTANCE_RATES if drafter.is_head else _DRAFT_MODEL_ACCEPTANCE_RATES
-    routes = [RouteCost(tuple(read.time_us / 1e6 for read in expected.reads), expected.hops_us / 1e6)]
+    stages_s = tuple(read.time_us / 1e6 for read in expected.reads)
+    routes = [RouteCost(stages_s, expected.latency_us / 1e6, expected.wire_us / 1e6)]
     if drafter.splits:
         whole_mb = read_bytes(spec, spec.whole) / MB
         alone_s = [whole_mb / each.ram_mb_per_s for each in devices if each.layers == spec.whole and each.ram_mb_per_s]
-        routes += even_splits(alone_s, HOP_OVERHEAD_S + rtt_ms / 2000)
+        routes += even_splits(alone_s, HOP_OVERHEAD_S + rtt_ms / 2000, link_s)
     speculative_us = {
         text: min(_speculative_token_us(spec, route, drafter, acceptance_rate) for route in routes)
         for text, acceptance_rate in acceptance_rates.items()

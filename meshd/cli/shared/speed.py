@@ -25,13 +25,13 @@ class Speedup:
     prompt: float
 
 
-def even_splits(alone_s: Sequence[float], hop_s: float) -> list[RouteCost]:
+def even_splits(alone_s: Sequence[float], hop_s: float, link_s: float = 0.0) -> list[RouteCost]:
     """Return the routes over the fastest one, two or more full replicas, on each of which all stages take equally long.
 
-    ``alone_s`` holds each replica's time per token when it works alone.
+    ``alone_s`` holds each replica's time per token when it works alone, and ``link_s`` is one link's transmission time.
     """
     speeds = [1 / each for each in sorted(alone_s)[:MAX_STAGES]]
-    return [RouteCost((1 / sum(speeds[:n]),) * n, n * hop_s) for n in range(1, len(speeds) + 1)]
+    return [RouteCost((1 / sum(speeds[:n]),) * n, n * hop_s, (n - 1) * link_s) for n in range(1, len(speeds) + 1)]
 
 
 def _from_extra_device(alone_s: Sequence[float], hop_s: float = 0.0) -> Speedup:

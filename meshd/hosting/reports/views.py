@@ -231,6 +231,7 @@ def peer_entry(member: Member, directory: Directory) -> PeerEntry:
         black_holes=list(map(directory.label, advert.black_holes)) or UNSET,
         beacon_only=member.beacon_only,
         rtt_ms=_rounded(member.rtt_ms, 3),
+        link_bytes_per_s=round(member.bytes_per_s) if member.bytes_per_s else UNSET,
         site=directory.label(NodeId(advert.site)) if advert.site else None,
         far=member.far_ms > 0,
         capacity_mb=advert.capability.capacity_mb,

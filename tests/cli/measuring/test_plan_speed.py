@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from meshd.chain.routing.cost import activation_bytes
 from meshd.cli import run
 from meshd.cli.measuring import plan
 from meshd.cli.shared.seen_room import SeenRoom
@@ -70,6 +71,11 @@ def test_a_cpu_that_runs_the_model_is_judged_by_its_layers_and_not_by_the_benchm
 def test_each_stage_adds_the_latency_of_a_link(planned):
     half = {"capacity_mb": 12_000, "rtt_ms": 10.0}
     assert json.loads(planned("--json", n1=half, n2=half))["speed"]["hops_ms"] == 2 * (2 + 5)
+
+
+def test_a_slow_link_adds_its_transmission_time(planned):
+    half = {"capacity_mb": 12_000, "rtt_ms": 10.0, "link_bytes_per_s": 50 * activation_bytes(SPEC)}
+    assert json.loads(planned("--json", n1=half, n2=half))["speed"]["hops_ms"] == 2 * (2 + 5) + 20
 
 
 def test_the_plan_says_what_a_replica_costs_two_cards(planned):
