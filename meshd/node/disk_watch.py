@@ -92,11 +92,11 @@ class DiskWatch:
 
 
 def _change_times(root: Path, folders: list[Path]) -> dict[str, tuple[int, int]]:
-    """Return the mtime and ctime of ``root`` and of each file in ``folders``, as far as they can be read."""
+    """Return the mtime and ctime of ``root`` and of each file in it or in ``folders``, as far as they can be read."""
     stats = {}
     with suppress(OSError):
         stats[str(root)] = root.stat()
-    for folder in folders:
+    for folder in (root, *folders):
         with suppress(OSError), os.scandir(folder) as entries:
             stats.update((entry.path, entry.stat()) for entry in entries if entry.is_file())
     return {path: (stat.st_mtime_ns, stat.st_ctime_ns) for path, stat in stats.items()}

@@ -106,6 +106,18 @@ def test_a_file_that_is_rewritten_in_place_is_a_change(tmp_path):
     assert watch._read([weights.parent], False) != before
 
 
+def test_an_edit_in_place_in_the_root_of_the_store_is_noticed(tmp_path):
+    store = ModelStore.under(tmp_path)
+    store.root.mkdir(parents=True, exist_ok=True)
+    registry = store.root / "registry.json"
+    registry.touch()
+    os.utime(registry, (1, 1))
+    watch = DiskWatch(store, tmp_path)
+    before = watch._read([], False)
+    registry.write_text("{}")
+    assert watch._read([], False) != before
+
+
 def test_small_changes_of_the_free_space_are_told_only_once_they_add_up(tmp_path, monkeypatch):
     measured = iter([30_000, 29_800, 29_600, 0])
     monkeypatch.setattr("meshd.node.disk_watch.store_free_mb", lambda _: next(measured))
