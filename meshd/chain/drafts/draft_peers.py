@@ -78,7 +78,7 @@ def _can_draft(member: Member, digest: str) -> bool:
     advert = member.advert
     well = member.is_available and member.admitted is not False
     exempt = member.health.yielding or member.health.on_ac is False or member.far_ms > 0
-    return well and not exempt and advert.offer.digest == digest and advert.offer.pipelines and not advert.draining
+    return well and not exempt and advert.offer.digest == digest and advert.offer.pipelines
 
 
 class DraftPeers:

@@ -40,7 +40,7 @@ def _arrival(member: Member, digest: str) -> Arrival | None:
         return None
     if offer.loading is not None:
         return Arrival(offer.loading.layers, offer.loading.progress)
-    if offer.layers is not None and member.admitted is None and not member.advert.draining:
+    if offer.layers is not None and member.admitted is None:
         return Arrival(offer.layers, 1.0)
     return None
 
@@ -67,8 +67,7 @@ def stored(directory: Directory, digest: str, avoid: Collection[NodeId] = ()) ->
     return [
         layers
         for member in directory.members.values()
-        if member.is_alive and not member.advert.draining and member.node_id not in avoid
-        if member.admitted is not False and member.incompatible is None
+        if member.is_available and member.admitted is not False and member.node_id not in avoid
         if (offer := member.advert.offer).digest == digest and (own := offer.assigned)
         for layers in absent(offer.stored, [own])
     ]
@@ -101,9 +100,7 @@ def awaits_placement(directory: Directory, spec: ModelSpec) -> bool:
         and member.advert.offer.loading is None
         and member.advert.may_hold(spec.digest)
         and member.advert.capability.capacity_mb > layer_mb
-        and member.is_alive
-        and member.incompatible is None
-        and not member.advert.draining
+        and member.is_available
         for member in directory.members.values()
     )
 

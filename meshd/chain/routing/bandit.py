@@ -720,4 +720,4 @@ def _after_losses(holder: Holder, lost: Collection[NodeId]) -> float:
 
 
 def _may_become_routable(member: Member) -> bool:
-    return member.admitted is None and member.is_alive and member.incompatible is None and not member.advert.draining
+    return member.admitted is None and member.is_available

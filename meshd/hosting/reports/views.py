@@ -146,7 +146,7 @@ def _coming(serving: Sequence[Member]) -> list[Arrival]:
             continue
         if advert.offer.loading is not None:
             found.append(Arrival(advert.offer.loading.layers, overall(advert.offer.loading)))
-        elif advert.offer.layers is not None and not advert.draining and member.admitted is None:
+        elif advert.offer.layers is not None and member.admitted is None:
             found.append(Arrival(advert.offer.layers, 1.0))
     return found
 
