@@ -102,6 +102,22 @@ def test_drafts_never_slow_a_response_whose_links_are_the_bottleneck():
     assert min(drafted) >= 0.95 * plain
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("stages", "wire_s"), [(2, 0.0), (4, 0.03)])
+def test_a_useless_draft_model_on_the_first_stage_hardly_slows_a_short_first_response(stages, wire_s):
+    def taken_s(*, has_drafts):
+        room = room_of(stages, latency_s=0.001, row_share=0.13)
+        room.wire_s = wire_s
+        room.publish()
+        wrong = TimedDrafts(room, 1, (*PROMPT, *(token ^ 1 for token in WANT)), 0.12 * PASS_S)
+        answer = room.request(1, GenerationRequest(PROMPT, 64), drafts=[wrong] if has_drafts else [])
+        assert room.run(lambda: answer.over, 1000.0)
+        assert answer.tokens == WANT[:64]
+        return answer.token_times[-1] - answer.token_times[0]
+
+    assert taken_s(has_drafts=False) >= 0.95 * taken_s(has_drafts=True)
+
+
 def speed_with_head(shares, changed=lambda message: message):
     """Of stages with those ``shares`` of a pass. A message arrives ``changed``, or not at all if that gives None."""
     room = room_of(len(shares), latency_s=0.0005, row_share=0.13)

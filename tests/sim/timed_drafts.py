@@ -1,8 +1,7 @@
 """A draft model for `SimRoom` that takes its time on a node's only core, as a colocated model does."""
 
+from meshd.chain.drafts.model_drafts import DraftModel
 from tests.sim.chain_room import node_id
-
-PRIOR, PRIOR_WEIGHT, DECAY = 0.7, 4.0, 0.99
 
 
 class TimedDrafts:
@@ -21,21 +20,19 @@ class TimedDrafts:
         self._way_s = room.latency_s * (number != 1)
         self.guess_s = compute_s + 2 * self._way_s
         self._seen = self._have = self._wanted = 0
-        self._right = PRIOR * PRIOR_WEIGHT
-        self._tried = PRIOR_WEIGHT
+        self._model = DraftModel(None)
         self._run = None
 
     def chance(self, ids, ahead):
         for at in range(self._seen, len(ids)):
             is_drafted = at < self._have
             is_right = is_drafted and ids[at] == self._fixed[at]
-            self._tried += is_drafted - (1 - DECAY) * (self._tried - PRIOR_WEIGHT)
-            self._right += is_right - (1 - DECAY) * (self._right - PRIOR * PRIOR_WEIGHT)
+            self._model.judge(self._fixed[at] if is_drafted else None, ids[at])
             if not is_right:
                 self._have = self._wanted = at + 1
                 self._run = None
         self._seen = len(ids)
-        return self._right / self._tried
+        return self._model.chance
 
     def propose(self, ids, ahead, most):
         start = len(ids) + len(ahead)

@@ -17,6 +17,7 @@ from msgspec import structs
 from meshd.chain.drafts.drafter import BeginLine, DraftSequence, ModelDrafter
 from meshd.chain.drafts.guesses import Drafts, Wake
 from meshd.chain.request import GenerationRequest
+from meshd.chain.routing.draft_plan import DEFAULT_ACCEPTANCE_RATE
 from meshd.chain.steps import tenant_key
 from meshd.errors import MeshdError
 from meshd.vocabulary import NodeId
@@ -30,8 +31,7 @@ DRAFTER_TIMEOUT_S: Final = 10.0
 _TIMEOUT_PER_TOKEN_S: Final = 0.05
 # The draft model is not used for responses of at most this many tokens, which finish before drafting could help.
 _SHORT_RESPONSE_TOKENS: Final = 4
-_PRIOR_ACCEPTANCE_RATE: Final = 0.7  # This acceptance rate is assumed before any is measured.
-_PRIOR_WEIGHT: Final = 4.0  # The assumed rate counts as this many observed draft tokens.
+_PRIOR_WEIGHT: Final = 4.0  # The default acceptance rate counts as this many observed draft tokens.
 _STATS_DECAY: Final = 0.02  # The statistics decay by this fraction per token, scaled by the overall acceptance rate.
 # At the start of a request, the acceptance statistics decay as if this many tokens had been generated. The next request
 # may be very different: acceptance is far higher for code than for prose.
@@ -63,9 +63,10 @@ class DraftModel:
     @property
     def chance(self) -> float:
         """The draft model's recent acceptance rate."""
-        return (self._recent_accepted + _PRIOR_ACCEPTANCE_RATE * _PRIOR_WEIGHT) / (
-            self._recent_proposed + _PRIOR_WEIGHT
-        )
+        # The prior is capped at a rough upper confidence bound, so that a useless model stops after about ten drafts.
+        plausible = 2 * (self._recent_accepted + 1) / max(1.0, self._recent_proposed)
+        prior = min(DEFAULT_ACCEPTANCE_RATE, plausible)
+        return (self._recent_accepted + prior * _PRIOR_WEIGHT) / (self._recent_proposed + _PRIOR_WEIGHT)
 
     def judge(self, guess: int | None, token: int) -> None:
         """Update the acceptance rate with a final token and the draft token for its position, if there was one."""
