@@ -23,9 +23,9 @@ ACTIVE_S: Final = 10.0
 _ROUNDING: Final = 1e-6
 
 
-def next_tick(period_s: float) -> float:
-    """Return the next multiple of ``period_s`` on trio's clock. It may be much less than one period away."""
-    return (math.floor(trio.current_time() / period_s + _ROUNDING) + 1) * period_s
+def next_tick(period_s: float, origin: float = 0.0) -> float:
+    """Return the next time that is a multiple of ``period_s`` after ``origin``. It may be much less than one period away."""
+    return origin + (math.floor((trio.current_time() - origin) / period_s + _ROUNDING) + 1) * period_s
 
 
 async def tick(period_s: float) -> None:

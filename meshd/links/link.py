@@ -13,7 +13,8 @@ Failure detection:
 * Each ping sent adds at most one ping interval to the measured silence, so links survive suspend and resume.
 * `watch` turns on fast failure detection for every main connection to the peer that carries a stream, which may be the
   caller's, and for the one that new streams would use.
-* All links ping on the same ticks, so that they share one wake-up.
+* All links ping on the same ticks, so that they share one wake-up. While both ends ping at the same interval, the
+  accepting end instead piggybacks its pings on its pongs, which saves a timer and one packet in four.
 * Silence from before `watch` was called does not count towards the shorter timeout.
 * A link is reported as `stuck` long before it times out. A watched link then calls `when_stuck`, so that a new
   connection can be dialled before the callers' deadlines expire.
@@ -21,6 +22,7 @@ Failure detection:
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -79,6 +81,8 @@ class LinkTiming:
 _PING_ALLOWANCE_RTTS: Final = 4
 # Round-trip times are capped at this value, because a longer one indicates a stalled peer rather than network latency.
 _MAX_RTT_S: Final = 0.5
+# An end that piggybacks its pings sends one on its own if the peer's ping is this late.
+_PIGGYBACK_SLACK_S: Final = 0.05
 
 
 class PeerLink:
@@ -128,6 +132,11 @@ class PeerLink:
         self.least_rtt_s: float | None = None
         self._watchers = 0  # While any `watch` context is active, the ping interval and the timeout are shorter.
         self._pings_fast = False  # This is True while the ping task waits for the shorter interval.
+        self._ping_timer = trio.CancelScope()  # Its deadline ends the current ping interval.
+        self._interval_s = 0.0
+        self._interval_began_at = trio.current_time()
+        self._peer_pinged_at = -math.inf
+        self._piggybacked_at = -math.inf
         self._dispatching = False
         self._silence_s = self._watched_silence_s = 0.0
         self._nonce = 0  # This is the sequence number of the last ping sent.
@@ -236,7 +245,8 @@ class PeerLink:
         # Send the first ping now. If it queued behind the response, it would measure queueing delay instead of network
         # latency.
         if not self._nonce:
-            self._ping()
+            self._queue_ping()
+            self.flush()
         stream = PeerStream(self, self.mux.open(first), None)
         self._streams[stream.id] = stream
         self.flush()
@@ -344,21 +354,45 @@ class PeerLink:
 
     async def _keep_pinging(self) -> None:
         while True:
-            self._ping()
-            watched = self._is_watched
-            self._pings_fast = watched
-            self._hurry_pings()
-            unwatched_s = self._timing.superseded_ping_s if self._is_superseded else self._timing.idle_ping_s
-            interval_s = self._timing.watched_ping_s if watched else unwatched_s
-            asked_at = trio.current_time()
-            with trio.move_on_at(next_tick(interval_s)):
+            self._begin_interval()
+            self.flush()
+            # A silent peer's rhythm is kept, so that the switch back to the shared ticks does not delay `when_stuck`.
+            fell_silent = self._last_heard < self._piggybacked_at + self._interval_s
+            due = next_tick(self._interval_s, self._piggybacked_at if fell_silent else 0.0)
+            with trio.move_on_at(due) as self._ping_timer:
                 await self._ping_wakeup.park()
-            now = trio.current_time()
-            self._count_silence(min(interval_s, now - asked_at), watched=watched)
-            # If this process was paused, the peer's reply may be waiting unread.
-            paused = now - asked_at >= 2 * interval_s
-            if self._is_watched and not paused and self.stuck(now):
-                self.when_stuck()
+            self._end_interval()
+
+    def _on_ping(self, nonce: int) -> None:
+        self.mux.pong(nonce, {_BUSY_FIELD: True} if self._is_busy() else {})
+        now = trio.current_time()
+        has_same_interval = abs(now - self._peer_pinged_at - self._interval_s) < _PIGGYBACK_SLACK_S
+        self._peer_pinged_at = now
+        # Only one end may answer a ping with a ping, or the exchange could go on for ever.
+        if has_same_interval and not self.mux.is_dialler:
+            self._end_interval()
+            self._begin_interval()
+            self._piggybacked_at = now
+            self._ping_timer.deadline = now + self._interval_s + _PIGGYBACK_SLACK_S
+
+    def _begin_interval(self) -> None:
+        """Queue a keepalive ping, and choose the interval until the next one."""
+        self._queue_ping()
+        self._pings_fast = self._is_watched
+        self._hurry_pings()
+        unwatched_s = self._timing.superseded_ping_s if self._is_superseded else self._timing.idle_ping_s
+        self._interval_s = self._timing.watched_ping_s if self._pings_fast else unwatched_s
+        self._interval_began_at = trio.current_time()
+
+    def _end_interval(self) -> None:
+        """Count the ping interval as silence until the peer replies, and report a watched link that has stalled."""
+        now = trio.current_time()
+        elapsed_s = now - self._interval_began_at
+        self._count_silence(min(self._interval_s, elapsed_s), watched=self._pings_fast)
+        # If this process was paused, the peer's reply may be waiting unread.
+        paused = elapsed_s >= 2 * self._interval_s
+        if self._is_watched and not paused and self.stuck(now):
+            self.when_stuck()
 
     def _count_silence(self, silence_s: float, *, watched: bool) -> None:
         """Add ``silence_s`` to the silence counters; close the link on timeout."""
@@ -367,10 +401,6 @@ class PeerLink:
         self._watched_silence_s += silence_s if watched else 0.0
         if self._watched_silence_s > timing.watched_silence_s or self._silence_s > timing.idle_silence_s:
             self.close("silent")
-
-    def _ping(self) -> None:
-        self._queue_ping()
-        self.flush()
 
     def _queue_ping(self) -> int:
         self._nonce += 1
@@ -468,7 +498,7 @@ class PeerLink:
             case Cancelled(stream) if stream in self._streams:
                 self._streams[stream].break_off(StreamCancelled(f"{self._peer[:8]} cancelled the stream"))
             case Pinged(nonce):
-                self.mux.pong(nonce, {_BUSY_FIELD: True} if self._is_busy() else {})
+                self._on_ping(nonce)
             case Ponged(nonce, state):
                 self._on_pong(nonce, is_peer_busy=_BUSY_FIELD in state)
             case GoingAway(reason):

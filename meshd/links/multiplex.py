@@ -203,6 +203,7 @@ class Multiplexer:
         # This limits the size of each frame and write, because an urgent frame cannot preempt a write in progress.
         self._data_bytes = MAX_DATA_BYTES
         self._streams: dict[int, _State] = {}
+        self.is_dialler = dialler
         self._next_own = 1 if dialler else 2
         self._last_theirs = 0 if dialler else -1
         self._unread_bytes = 0

@@ -384,6 +384,51 @@ def test_a_duplicate_connection_does_not_hide_that_its_peer_is_gone(is_reset: bo
     run(test, mock_clock=True)
 
 
+@pytest.mark.parametrize("watchers", [("dialler", "acceptor"), ("dialler",), ("acceptor",), ()])
+def test_pings_are_piggybacked_while_both_ends_have_the_same_interval(watchers: tuple[str, ...]) -> None:
+    async def test() -> None:
+        async with trio.open_nursery() as nursery, contextlib.AsyncExitStack() as watches:
+            near, far = Radio.pair(1e6, 0.004)
+            pair = Ends(nursery, near, far, ignore)
+            for end in watchers:
+                await watches.enter_async_context(getattr(pair, end).watch())
+            await trio.sleep(4.1)
+            before = len(near.waits_s + far.waits_s)
+            for _ in range(40):
+                await trio.sleep(0.1)
+                for end in ("dialler", "acceptor"):
+                    assert trio.current_time() - getattr(pair, end).last_heard <= (0.25 if end in watchers else 2.0)
+            packets = {0: 3 * 2, 1: 2 * 16 + 2 * 2, 2: 3 * 16}
+            assert len(near.waits_s + far.waits_s) - before == packets[len(watchers)]
+            nursery.cancel_scope.cancel()
+
+    run(test, mock_clock=True)
+
+
+@pytest.mark.parametrize("rtt_s", [0.002, 0.02])
+@pytest.mark.parametrize("muted", [(0,), (1,), (0, 1)])
+@pytest.mark.parametrize("end", ["dialler", "acceptor"])
+def test_piggybacked_pings_detect_a_failure_in_either_direction(end: str, muted: tuple[int, ...], rtt_s: float) -> None:
+    async def test() -> None:
+        async with trio.open_nursery() as nursery:
+            path = Radio.pair(1e6, rtt_s)
+            pair = Ends(nursery, *path, ignore)
+            link = getattr(pair, end)
+            stuck = trio.Event()
+            link.when_stuck = stuck.set
+            async with pair.dialler.watch(), pair.acceptor.watch():
+                await trio.sleep(2.1)
+                for index in muted:
+                    path[index].jitter_s = lambda: 1000.0
+                await stuck.wait()
+                assert 0.9 < trio.current_time() - link.last_heard <= 1.0
+                await link.closed()
+                assert 9.9 < trio.current_time() - link.last_heard <= 10.3
+            nursery.cancel_scope.cancel()
+
+    run(test, mock_clock=True)
+
+
 def test_a_link_is_asked_whether_it_answers() -> None:
     """Between the pings of an idle link two seconds pass; who asks needs to know sooner."""
 
