@@ -194,6 +194,7 @@ def _wildcard_version(host: str) -> int | None:
 
 
 @lru_cache(maxsize=1024)
+@lru_cache(maxsize=256)
 def is_literal(host: str) -> bool:
     """Return whether ``host`` is an IP literal, which needs no DNS lookup. Only IPv6 literals may have a scope."""
     try:

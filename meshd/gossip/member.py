@@ -261,8 +261,10 @@ class Record:
 
         This is False if it has an open link through a relay, through NAT or at a public address.
         """
+        if not self.lacks_acks:
+            return False
         is_public = self.way is not None and Endpoint(self.way.host, 0).is_public
-        return self.lacks_acks and not (self.is_linked and (self.is_indirect or is_public))
+        return not (self.is_linked and (self.is_indirect or is_public))
 
     @property
     def gateway(self) -> NodeId | None:
@@ -418,8 +420,12 @@ class Record:
         state = _STATUS[self.belief.rank]
         if state is NodeStatus.ALIVE and self.advert.draining:
             state = NodeStatus.DRAINING
+        advert = self.advert
+        # An unchanged advertisement keeps its identity, which makes the comparisons of the directory's readers cheap.
+        if (advert.epoch, advert.incarnation) != (self.belief.epoch, self.belief.incarnation):
+            advert = replace(advert, epoch=self.belief.epoch, incarnation=self.belief.incarnation)
         return Member(
-            advert=replace(self.advert, epoch=self.belief.epoch, incarnation=self.belief.incarnation),
+            advert=advert,
             state=state,
             health=self.health,
             last_heard_s=None if self.last_heard_at is None else max(0.0, now - self.last_heard_at),

@@ -32,10 +32,11 @@ def is_away(directory: Directory) -> bool:
 
 def _is_nearby(peer: Member) -> bool:
     """Return whether a peer has low latency, or at least responds on the LAN, as a peer on slow Wi-Fi does."""
-    is_near = peer.rtt_ms is not None and peer.rtt_ms < REMOTE_RTT_MS and not peer.far_ms
+    if peer.rtt_ms is not None and peer.rtt_ms < REMOTE_RTT_MS and not peer.far_ms:
+        return True
     is_on_lan = peer.source is not None and peer.source in peer.advert.addresses[:1] and not peer.source.is_public
     is_this_device = peer.source is not None and peer.source.is_loopback
-    return is_near or is_this_device or (is_on_lan and not peer.one_way)
+    return is_this_device or (is_on_lan and not peer.one_way)
 
 
 def _is_portable(member: Member) -> bool:
