@@ -18,7 +18,7 @@ import struct
 import sys
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -34,6 +34,7 @@ _MIN_FAST_CORE_CAPACITY: Final = 0.55
 # This reads the Size and EfficiencyClass fields of SYSTEM_LOGICAL_PROCESSOR_INFORMATION_EX.
 _CORE_RECORD: Final = struct.Struct("<4xIxB")
 _NO_LIMIT: Final = 1 << 62  # Without a memory limit, cgroup v1 shows a larger number than this, and v2 shows "max".
+_READ_BYTES: Final = 16 << 10
 _CPU_SENSORS: Final = ("coretemp", "k10temp", "zenpower", "cpu_thermal", "soc_thermal", "acpitz")
 
 if not _HAS_PROC:
@@ -84,7 +85,7 @@ def memory(root: Path = _ROOT) -> Memory:
     if not _HAS_PROC:
         found = psutil.virtual_memory()
         return Memory(found.available, found.total)
-    machine = _pairs(_read(root / "proc/meminfo"), "Mem", "Cached")
+    machine = _pairs(_read(_under(root, "proc/meminfo")), "Mem", "Cached")
     if "MemTotal" not in machine:
         raise OSError(errno.ENOENT, "no MemTotal in /proc/meminfo")
     free = machine.get("MemAvailable", machine.get("MemFree", 0) + machine.get("Cached", 0)) * 1024
@@ -182,7 +183,7 @@ def load1(root: Path = _ROOT) -> float:
             return psutil.getloadavg()[0]
         except RuntimeError:  # This happens on Windows if performance counters are disabled.
             return 0.0
-    first, *_ = [*_read(root / "proc/loadavg").split(), "0"]
+    first, *_ = [*_read(_under(root, "proc/loadavg")).split(), "0"]
     return float(first)
 
 
@@ -244,7 +245,7 @@ def _groups(root: Path, controller: str) -> list[Path]:
 
     A container may see its own cgroup as the root, without the path that the kernel reports.
     """
-    return _groups_in(root, controller, _read(root / "proc/self/cgroup"))
+    return _groups_in(root, controller, _read(_under(root, "proc/self/cgroup")))
 
 
 @lru_cache(maxsize=4)
@@ -262,18 +263,13 @@ def _groups_in(root: Path, controller: str, membership: str) -> list[Path]:
     return groups
 
 
-@lru_cache(maxsize=32)
-def _limit_files(group: Path) -> list[Path]:
-    """Return the files that may hold a cgroup's memory limits. Building their paths costs more than reading them."""
-    return [group / name for name in ("memory.max", "memory.high", "memory.limit_in_bytes")]
-
-
 def _memory_limits(group: Path) -> Iterator[tuple[int, int]]:
     """Yield ``(limit, used)`` in bytes for a cgroup's lowest memory limit, if any. The page cache counts as free."""
-    limit = min((number for file in _limit_files(group) for number in _numbers(_read(file))), default=_NO_LIMIT)
+    files = (_under(group, name) for name in ("memory.max", "memory.high", "memory.limit_in_bytes"))
+    limit = min((number for file in files for number in _numbers(_read(file))), default=_NO_LIMIT)
     if limit >= _NO_LIMIT:
         return
-    stat = _pairs(_read(group / "memory.stat"), "total_", "inactive_file", "active_file")
+    stat = _pairs(_read(_under(group, "memory.stat")), "total_", "inactive_file", "active_file")
     cached = [stat.get(f"total_{name}", stat.get(name, 0)) for name in ("inactive_file", "active_file")]
     for used in _numbers(_read(group / "memory.current")) or _numbers(_read(group / "memory.usage_in_bytes")):
         yield limit, used - sum(cached)
@@ -292,13 +288,28 @@ def _cpu_quota(group: Path) -> Iterator[float]:
 # --- files ------------------------------------------------------------------------------------------------------------
 
 
+@lru_cache(maxsize=128)
+def _under(folder: Path, name: str) -> Path:
+    """Return the path of a file that is read often. Building the path costs more than reading the file."""
+    return folder / name
+
+
+def read_counters(file: str | Path) -> bytes:
+    """Return a file of /proc or /sys, with half the system calls of a file object. Raises OSError."""
+    descriptor = os.open(file, os.O_RDONLY)
+    try:
+        return b"".join(iter(partial(os.read, descriptor, _READ_BYTES), b""))
+    finally:
+        os.close(descriptor)
+
+
 def _read(file: Path) -> str:
     """Return the file's text, or "" if it is absent, hidden or broken.
 
     Raises OSError when the process is out of descriptors or memory, since the file's state is then unknown.
     """
     try:
-        return file.read_text(encoding="ascii", errors="replace").strip()
+        return read_counters(file).decode("ascii", errors="replace").strip()
     except OSError as error:
         if error.errno in _OUT_OF_RESOURCES_ERRNOS:
             raise

@@ -90,14 +90,14 @@ def test_the_limits_of_cgroup_v1(tmp_path: Path) -> None:
 def test_what_cannot_be_read_now_is_no_missing_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Out of descriptors, a container would take itself for the whole machine."""
     a_machine(tmp_path, a_group("", str(64 * MB), 60))
-    read = Path.read_text
+    read = device.read_counters
 
-    def full(path: Path, *args: str, **more: str) -> str:
+    def full(path: Path) -> bytes:
         if path.name == "memory.max":
             raise OSError(errno.EMFILE, "Too many open files")
-        return read(path, *args, **more)
+        return read(path)
 
-    monkeypatch.setattr(Path, "read_text", full)
+    monkeypatch.setattr(device, "read_counters", full)
     with pytest.raises(OSError, match="Too many"):
         device.memory(tmp_path)
 

@@ -58,6 +58,15 @@ class DeviceUsage:
     own_bytes: int
 
 
+def is_ample(busy_share: float, free_bytes: int, total_bytes: int) -> bool:
+    """Return whether so much CPU time and memory are free that it does not matter which programs use the rest."""
+    return busy_share < RESUME_CPU_FRACTION and free_bytes >= RESUME_MEMORY_FACTOR * _low_memory_bytes(total_bytes)
+
+
+def _low_memory_bytes(total_bytes: int) -> float:
+    return min(LOW_MEMORY_FRACTION * total_bytes, LOW_MEMORY_CAP_BYTES)
+
+
 class _Pressure:
     """Tracks whether other programs need one resource, such as the CPU.
 
@@ -105,7 +114,7 @@ class YieldPolicy:
         self._cpu.see(now, step_s, pressed=share >= YIELD_CPU_FRACTION, calm=share < RESUME_CPU_FRACTION)
 
         # A model may fill all free memory by itself. That counts as pressure only if other programs' usage has grown.
-        limit_bytes = min(LOW_MEMORY_FRACTION * usage.total_bytes, LOW_MEMORY_CAP_BYTES)
+        limit_bytes = _low_memory_bytes(usage.total_bytes)
         others_bytes = usage.total_bytes - usage.free_bytes - usage.own_bytes
         self._least_others_bytes = min(self._least_others_bytes, others_bytes)
         grown_bytes = others_bytes - self._least_others_bytes

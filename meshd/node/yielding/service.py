@@ -16,7 +16,7 @@ import trio
 
 from meshd.errors import LocalError
 from meshd.eventlog import EventLog
-from meshd.node.yielding.policy import OwnerNeed, YieldPolicy
+from meshd.node.yielding.policy import DeviceUsage, OwnerNeed, YieldPolicy, is_ample
 from meshd.node.yielding.power import PowerManager
 from meshd.node.yielding.usage import UsageMeter, process_table
 from meshd.signals import Signal
@@ -24,6 +24,8 @@ from meshd.ticks import tick
 
 # Other programs' resource usage and this node's activity are sampled at this interval.
 SAMPLE_S: Final = 0.5
+# While the whole device is idle, only its totals are read that often, and its processes at this interval.
+IDLE_SCAN_S: Final = 15.0
 # Before the device sleeps, requests get this long to move to other nodes. logind delays sleep for only 5 s.
 HAND_OVER_S: Final = 4.0
 # If the node is still running this long after a sleep notification, it has missed the wake notification.
@@ -82,8 +84,10 @@ class YieldService:
         policy = YieldPolicy(trio.current_time())
         while True:
             now = trio.current_time()
+            usage = None
             try:
-                policy.see(await trio.to_thread.run_sync(meter.sample, now), now)
+                usage = await trio.to_thread.run_sync(meter.sample, now)
+                policy.see(usage, now)
             except OSError as error:  # For example, file descriptors may have run out.
                 _log.info("the use of this device cannot be read: %s", error)
             self._problems["see whether other programs need the CPU"] = meter.trouble
@@ -95,6 +99,15 @@ class YieldService:
             if self.sleeping and now >= self._asleep_until:
                 self._set_sleeping(False)
             await trio.sleep(SAMPLE_S)
+            if usage is not None and is_ample(usage.others_share, usage.free_bytes, usage.total_bytes):
+                await self._wait_while_idle(meter, policy, usage)
+
+    async def _wait_while_idle(self, meter: UsageMeter, policy: YieldPolicy, usage: DeviceUsage) -> None:
+        """Repeat the low ``usage`` to the policy, until the node or the device gets busy or the next scan is due."""
+        with trio.move_on_after(IDLE_SCAN_S):
+            while not (self.needs or self.sleeping or self._computing()) and meter.is_device_idle(trio.current_time()):
+                policy.see(usage, trio.current_time())
+                await tick(SAMPLE_S)
 
     async def watch_sleep(self, power: PowerManager) -> None:
         what = "hand over before the device sleeps"

@@ -11,11 +11,10 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Sequence, Set
-from pathlib import Path
 from typing import Final, Protocol
 
 from meshd import system
-from meshd.node.yielding.policy import DeviceUsage
+from meshd.node.yielding.policy import DeviceUsage, is_ample
 from meshd.system import device
 
 if sys.platform not in ("linux", "android"):
@@ -26,6 +25,7 @@ _PROGRAM: Final = re.compile(r"(?:^|[/\\])meshd(?:\.exe)?$")
 # A new process's command line is read this many times to decide whether it belongs to meshd. Once is not enough,
 # because a process still shows its parent's command line between fork and exec.
 _COMMAND_LINE_CHECKS: Final = 2
+_COUNTER_RESOLUTION_S: Final = 0.01
 
 
 def is_meshd(words: Sequence[str]) -> bool:
@@ -74,6 +74,10 @@ class UsageMeter:
         self._busy_s: dict[int, float] = {}
         self._used_s: dict[int, float] = {}
         self._at: float | None = None
+        self._totals: tuple[float, dict[int, float]] = (
+            0.0,
+            {},
+        )  # This is the latest time and result of `_read_busy_s`.
         self.trouble = ""  # This is the error message if CPU usage cannot be read.
 
     def sample(self, now: float) -> DeviceUsage:
@@ -92,20 +96,41 @@ class UsageMeter:
         memory = device.memory()
         return DeviceUsage(share, memory.free, memory.total, own_bytes)
 
+    def is_device_idle(self, now: float) -> bool:
+        """Return whether CPU time and memory have been ample since the previous call or `sample`.
+
+        This reads only the system's totals, which is cheap and does not block.
+        """
+        before, busy_before_s = self._totals
+        try:
+            memory = device.memory()
+            busy_s = {} if self.trouble else self._read_busy_s(now)
+        except OSError:
+            return False  # The next `sample` reports the error.
+        share = _growth(busy_before_s, busy_s) / max((now - before) * len(busy_s), _COUNTER_RESOLUTION_S)
+        return is_ample(share, memory.free, memory.total)
+
+    def _read_busy_s(self, now: float) -> dict[int, float]:
+        """Read and remember the busy time of each CPU that this node may use."""
+        busy_s = self._table.busy_s()
+        cpus = self._table.cpus(os.getpid()) & busy_s.keys() or busy_s.keys()  # A container may renumber its CPUs.
+        self._totals = now, {cpu: busy_s[cpu] for cpu in cpus}
+        return self._totals[1]
+
     def _others_share(self, now: float) -> float:
         table, before, self._at = self._table, self._at, now
-        mine, busy_s = table.cpus(os.getpid()), table.busy_s()
-        cpus = mine & busy_s.keys() or busy_s.keys()  # A container may renumber its CPUs.
-        others_s = sum(busy_s[cpu] - self._busy_s.get(cpu, busy_s[cpu]) for cpu in cpus)
+        mine = table.cpus(os.getpid())
+        busy_s = self._read_busy_s(now)
+        others_s = _growth(self._busy_s, busy_s)
         used_s: dict[int, float] = {}
         for pid in self._ours():
             with contextlib.suppress(OSError):  # The process may have exited.
                 used_s[pid], theirs = table.used_s(pid), table.cpus(pid)
                 others_s -= (used_s[pid] - self._used_s.get(pid, used_s[pid])) * len(theirs & mine) / len(theirs)
         self._busy_s, self._used_s = busy_s, used_s
-        if before is None or now <= before or not cpus:
+        if before is None or now <= before or not busy_s:
             return 0.0
-        return min(1.0, max(0.0, others_s / (now - before) / len(cpus)))
+        return min(1.0, max(0.0, others_s / (now - before) / len(busy_s)))
 
     def _ours(self) -> set[int]:
         self._checks = {pid: self._classify(pid) for pid in self._table.pids()}
@@ -119,6 +144,10 @@ class UsageMeter:
         return checks + 1, ours
 
 
+def _growth(before: dict[int, float], after: dict[int, float]) -> float:
+    return sum(value - before.get(key, value) for key, value in after.items())
+
+
 if sys.platform in ("linux", "android"):
 
     class _ProcTable:
@@ -129,7 +158,7 @@ if sys.platform in ("linux", "android"):
             return os.sched_getaffinity(pid)
 
         def busy_s(self) -> dict[int, float]:
-            rows = re.findall(rb"^cpu(\d+) (\d+) (\d+) (\d+)", Path("/proc/stat").read_bytes(), re.MULTILINE)
+            rows = re.findall(rb"^cpu(\d+) (\d+) (\d+) (\d+)", device.read_counters("/proc/stat"), re.MULTILINE)
             # The three columns are user, nice and system time.
             return {int(cpu): sum(map(int, ticks)) * self._tick_s for cpu, *ticks in rows}
 
@@ -137,13 +166,13 @@ if sys.platform in ("linux", "android"):
             return [int(name) for name in os.listdir("/proc") if name.isdigit()]  # noqa: PTH208 - pathlib is 10x slower.
 
         def words(self, pid: int) -> Sequence[str]:
-            return os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes()).split("\0")
+            return os.fsdecode(device.read_counters(f"/proc/{pid}/cmdline")).split("\0")
 
         def used_s(self, pid: int) -> float:
             return system.processor_s(pid)
 
         def private_bytes(self, pid: int) -> int:
-            _, resident, shared, *_ = map(int, Path(f"/proc/{pid}/statm").read_bytes().split())
+            _, resident, shared, *_ = map(int, device.read_counters(f"/proc/{pid}/statm").split())
             return (resident - shared) * self._page_bytes
 
     def process_table() -> ProcessTable:

@@ -11,6 +11,7 @@ def sample(_meter, _now):
     return policy.DeviceUsage(float(need == "processor"), 1 if need == "memory" else 500, 1000, 0)
 
 usage.UsageMeter.sample = sample
+usage.UsageMeter.is_device_idle = lambda _meter, _now: False
 policy.INITIAL_COOLDOWN_S, policy.MAX_COOLDOWN_S, policy.MIN_PRESSURE_S = 0.5, 0.5, 0.1
 """
 

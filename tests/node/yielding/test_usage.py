@@ -4,12 +4,17 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from unittest import mock
 
 import pytest
+import trio
+import trio.testing
 
 from meshd import config
+from meshd.node.yielding.service import YieldService
 from meshd.node.yielding.usage import UsageMeter, is_meshd, process_table
 from meshd.system import device
+from tests.fakes import threads
 
 NEIGHBOUR, GAME = -1, -2
 
@@ -48,6 +53,37 @@ def test_only_other_programs_on_this_nodes_processors_count(neighbours_cpu, game
     if games_cpu is not None:
         table.run(GAME, games_cpu, 0.5)
     assert meter.sample(1.0).others_share == share
+
+
+@pytest.mark.parametrize(
+    ("is_computing", "pid", "free_bytes", "yields_after_s"),
+    [(True, GAME, 500, 1.5), (False, GAME, 500, 2.0), (False, NEIGHBOUR, 500, None), (False, None, 10, 1.5)],
+)
+def test_an_idle_device_is_rarely_scanned_and_still_yields(monkeypatch, is_computing, pid, free_bytes, yields_after_s):
+    table = Table({0})
+    table.pids = mock.Mock(wraps=table.pids)
+    service = YieldService(mock.Mock(), lambda: is_computing)
+    monkeypatch.setattr(trio.to_thread, "run_sync", threads.inline)
+    monkeypatch.setattr(device, "memory", lambda: device.Memory(500, 1000))
+
+    async def seconds_until_it_yields():
+        monkeypatch.setattr(device, "memory", lambda: device.Memory(free_bytes, 1000))
+        for step in range(1, 20):
+            table.run(pid, 0, 0.5 if pid else 0.0)
+            await trio.sleep(0.5)
+            if service.needs:
+                return step / 2
+        return None
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(service.watch_programs, UsageMeter(table))
+            await trio.sleep(20.1)
+            assert table.pids.call_count == (41 if is_computing else 2)
+            assert await seconds_until_it_yields() == yields_after_s
+            nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
 def test_hidden_counters_are_reported_and_the_memory_is_still_read():
