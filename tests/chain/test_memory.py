@@ -157,8 +157,7 @@ def test_an_answer_ends_at_the_shorter_context_when_another_model_takes_memory(t
             node = await room.add(1, WHOLE, kv_bytes=holding(1000, WHOLE))
 
             def share(_):
-                node.engine.resize_kv(holding(tokens, WHOLE))
-                room.publish()
+                node.engine.resize_kv(holding(tokens, WHOLE), room.publish)
 
             out = await room.ask(1, GenerationRequest(prompt_of(1, 20), 900), on_token=room.at(10, share, 0))
             assert (out.tokens, out.finished.reason) == (reference(prompt_of(1, 20), total - 20, LAYERS), "length")
