@@ -79,8 +79,8 @@ _EMBEDDER_SPINS: Final = 30
 _WHOLE_MODEL_SPINS: Final = 10
 # After its socket closes, a worker gets this long to exit before it is killed.
 _EXIT_GRACE_S: Final = 1.0
-# A worker that has sent nothing for this long is reported as busy.
-_LATE_HEARTBEAT_MS: Final = (framing.IDLE_HEARTBEAT_S + 1.0) * 1e3
+# A worker whose heartbeat is this late is reported as busy.
+_LATE_HEARTBEAT_MS: Final = 1000.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -413,7 +413,8 @@ class WorkerEngine(WorkerClient):
         health = self._rpc.health
         if self._alive:
             silent_ms = (trio.current_time() - self._rpc.last_heard) * 1e3
-            return health if silent_ms < _LATE_HEARTBEAT_MS else replace(health, busy_ms=max(health.busy_ms, silent_ms))
+            allowed_ms = _LATE_HEARTBEAT_MS + (0.0 if health.sessions else framing.IDLE_HEARTBEAT_S * 1e3)
+            return health if silent_ms < allowed_ms else replace(health, busy_ms=max(health.busy_ms, silent_ms))
         return replace(health, alive=False, busy_ms=0.0, reason=self._why())
 
     async def closed(self) -> str:

@@ -23,8 +23,8 @@ DONE: Final = Message("done")
 FAILED: Final = "failed"
 """An error reply has this message type, and a `links.frame.Err` as its body."""
 HEALTH: Final = "health"
-IDLE_HEARTBEAT_S: Final = 5.0  # Even an idle worker sends its health this often.
 """A heartbeat has this message type, and an `EngineHealth` as its body. It is not part of any call."""
+IDLE_HEARTBEAT_S: Final = 5.0  # Even an idle worker sends its health this often.
 
 # The header holds the call number, the send time, and the lengths of the kind and the body.
 _HEADER: Final = struct.Struct("<QdBI")
