@@ -20,9 +20,9 @@ from meshd import node_names, system, user_text
 from meshd.errors import LocalError
 from meshd.fleet.device.facts import key_lines
 from meshd.fleet.device.places import write_whole
-from meshd.fleet.documents.decoder import decode
 from meshd.fleet.hosts import Device, DeviceOptions
 from meshd.install.bootstrap import InstallFailed
+from meshd.install.decoder import decode
 
 
 def default_folder() -> Path:

@@ -11,13 +11,13 @@ from typing import Any, Final, TypeVar
 
 from meshd.errors import LocalError
 from meshd.fleet.documents.answers import CheckedPreparation, DeviceFacts, SurveyResult
-from meshd.fleet.documents.decoder import decode
 from meshd.fleet.documents.node import NodeReading, SeenNode, SeenStatus
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger, LedgerEntry
 from meshd.fleet.outcome import Outcome
 from meshd.fleet.progress import ProgressTable
 from meshd.fleet.ssh import DeviceFailed, DeviceTransport
+from meshd.install.decoder import decode
 
 POLL_EVERY_S: Final = 0.2
 FIRST_RESPONSE_TIMEOUT_S: Final = 90.0  # A daemon that has not responded after this long has failed to start.

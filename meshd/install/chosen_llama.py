@@ -8,18 +8,19 @@ InstallFailed or OSError.
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import shutil
+from dataclasses import asdict
 from pathlib import Path
 from typing import Final
-
-import msgspec
 
 from meshd import system
 from meshd.inference.llama_engine import location
 from meshd.install import archives, llama, local_build, release_hashes
 from meshd.install.archives import Archive
 from meshd.install.bootstrap import InstallFailed
+from meshd.install.decoder import decode
 from meshd.install.downloads import Downloads
 from meshd.install.llama_choice import CARRIED_FILE, PINNED, BuildTarget, LlamaChoice
 from meshd.system.state_folder import write_whole
@@ -40,8 +41,8 @@ def current() -> LlamaChoice | None:
     """Return this device's choice, or None if ``--llama`` was never used or its record is unreadable."""
     record = location.choice_record()
     try:
-        return msgspec.convert(record.choice, LlamaChoice) if record else None
-    except msgspec.ValidationError:
+        return decode(LlamaChoice, record.choice) if record else None
+    except ValueError:
         return None
 
 
@@ -67,14 +68,14 @@ def resolve(given: str) -> LlamaChoice:
 def carry(choice: LlamaChoice, folder: Path) -> Path:
     """Write the file that makes ``folder`` a value of ``--llama`` for this choice, and return the file."""
     folder.mkdir(parents=True, exist_ok=True)
-    write_whole(folder / CARRIED_FILE, msgspec.json.encode(choice))
+    write_whole(folder / CARRIED_FILE, json.dumps(asdict(choice)).encode())
     return folder / CARRIED_FILE
 
 
 def _carried(folder: Path) -> LlamaChoice:
     try:
-        choice = msgspec.json.decode((folder / CARRIED_FILE).read_bytes(), type=LlamaChoice)
-    except msgspec.DecodeError as error:
+        choice = decode(LlamaChoice, json.loads((folder / CARRIED_FILE).read_bytes()))
+    except (ValueError, RecursionError) as error:
         raise InstallFailed(f"{folder / CARRIED_FILE} cannot be read ({error})") from None
     for sha256 in choice.files.values():
         if (folder / sha256).exists():
@@ -112,9 +113,9 @@ def record(choice: LlamaChoice, folder: Path | None) -> None:
     """Make the library in ``folder`` this device's llama.cpp. None stands for the pinned one."""
     below = location.choice_record(inherited=True)
     name = folder.name if folder else ""
-    written = location.ChoiceRecord(os.urandom(8).hex(), below.id if below else "", name, choice)
+    written = location.ChoiceRecord(os.urandom(8).hex(), below.id if below else "", name, asdict(choice))
     _home().mkdir(exist_ok=True)
-    write_whole(_home() / location.CHOICE_FILE, msgspec.json.encode(written._asdict()))
+    write_whole(_home() / location.CHOICE_FILE, json.dumps(written._asdict()).encode())
     (_home() / location.CHOICE_FILE).chmod(0o644)  # A system service runs as another user.
 
 

@@ -1,13 +1,14 @@
-"""Describes the llama.cpp that a user chose with ``--llama``, in a form that other devices can install too."""
+"""Describes the llama.cpp that a user chose with ``--llama``, in a form that other devices can install too.
+
+mass-equip imports this module, so it uses only the standard library.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Set
-from dataclasses import replace
-from typing import Annotated, Final
-
-import msgspec
+from collections.abc import Mapping, Set
+from dataclasses import dataclass, field, replace
+from typing import Final
 
 from meshd.inference.llama_engine.location import RELEASE
 from meshd.install import archives
@@ -16,17 +17,20 @@ from meshd.install.archives import Archive, Download, Platform
 # Upgrades hand a choice to ``--llama`` as a folder with this file, and with archives that are named by their hashes.
 CARRIED_FILE: Final = "llama-choice.json"
 
-Sha256 = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
-Name = Annotated[str, msgspec.Meta(pattern=r"\A[0-9A-Za-z][0-9A-Za-z_.-]{0,99}\Z")]
-_Word = Annotated[str, msgspec.Meta(max_length=64)]
+SHA256_PATTERN: Final = r"\A[0-9a-f]{64}\Z"
+NAME_PATTERN: Final = r"\A[0-9A-Za-z][0-9A-Za-z_.-]{0,99}\Z"
+_MAX_FILES: Final = 128
+_MAX_FEATURES: Final = 256
+_MAX_WORD_LENGTH: Final = 64
 
 
-class BuildTarget(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class BuildTarget:
     """The kind of machine that a custom build runs on. ``features`` are the instruction sets that it may need."""
 
-    system: _Word
-    arch: _Word
-    features: Annotated[tuple[_Word, ...], msgspec.Meta(max_length=256)] = ()
+    system: str
+    arch: str
+    features: tuple[str, ...] = ()
 
     def misfit(self, machine: Platform, features: Set[str]) -> str:
         """Return why the build does not suit a machine, or ""."""
@@ -36,29 +40,39 @@ class BuildTarget(msgspec.Struct, frozen=True):
         return f"it was compiled for a CPU with {', '.join(lacking[:3])}" if lacking else ""
 
 
-class LlamaChoice(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class LlamaChoice:
     """An official release, a custom build for ``target``, or `PINNED`.
 
     ``name`` is the release's tag, or includes the custom build's hash. ``files`` has the hash of each archive. A
     release lists those of all platforms, so that only the device on which it was chosen has to ask GitHub.
     """
 
-    name: Name
-    files: Annotated[dict[Name, Sha256], msgspec.Meta(max_length=128)] = {}
+    name: str
+    files: dict[str, str] = field(default_factory=dict)
     target: BuildTarget | None = None
+
+    def __post_init__(self) -> None:
+        """Raise ValueError if a field is out of bounds. Choices come from peers, and every decoder runs this check."""
+        if len(self.files) > _MAX_FILES:
+            raise ValueError(f"it lists more than {_MAX_FILES} archives")
+        if not all(re.match(NAME_PATTERN, name) for name in (self.name, *self.files)):
+            raise ValueError("its name or an archive's name is invalid")
+        if not all(re.match(SHA256_PATTERN, sha256) for sha256 in self.files.values()):
+            raise ValueError("an archive's hash is not a SHA-256")
+        if target := self.target:
+            longest = max(map(len, (target.system, target.arch, *target.features)))
+            if len(target.features) > _MAX_FEATURES or longest > _MAX_WORD_LENGTH:
+                raise ValueError("the description of its target machine is too long")
 
     def suitable(self, machine: Platform) -> list[Archive]:
         """Return the archives to try, in order of preference. A file that the release lacks has no hash."""
         if self.target is not None:
             return [Archive((Download(name, sha256),)) for name, sha256 in self.files.items()]
-        return [replace(each, files=tuple(map(self.counterpart, each.files))) for each in archives.suitable(machine)]
-
-    def counterpart(self, pinned: Download) -> Download:
-        """Return this release's file for the same platform and backend. The minor version of CUDA or ROCm may differ."""
-        wanted = pinned.name.replace(RELEASE, self.name)
-        similar = (name for name in sorted(self.files) if _without_minor(name) == _without_minor(wanted))
-        name = wanted if wanted in self.files else next(similar, wanted)
-        return Download(name, self.files.get(name, ""), release=self.name)
+        return [
+            replace(each, files=tuple(counterpart(file, self.name, self.files) for file in each.files))
+            for each in archives.suitable(machine)
+        ]
 
     def misfit(self, machine: Platform, features: Set[str]) -> str:
         """Return why no archive can suit a machine, or "". The check needs no download."""
@@ -73,6 +87,14 @@ class LlamaChoice(msgspec.Struct, frozen=True):
 
 
 PINNED: Final = LlamaChoice("pinned")
+
+
+def counterpart(pinned: Download, release: str, hashes: Mapping[str, str]) -> Download:
+    """Return a release's file for the same platform and backend. The minor version of CUDA or ROCm may differ."""
+    wanted = pinned.name.replace(RELEASE, release)
+    similar = (name for name in sorted(hashes) if _without_minor(name) == _without_minor(wanted))
+    name = wanted if wanted in hashes else next(similar, wanted)
+    return Download(name, hashes.get(name, ""), release=release)
 
 
 def _without_minor(name: str) -> str:

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Set
 from importlib import metadata
 from pathlib import Path
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -20,13 +20,15 @@ from meshd.inference.llama_engine import location
 from meshd.install import chosen_llama, llama
 from meshd.install.archives import OPENMP, Platform, cpu_features, suitable, this_platform
 from meshd.install.bootstrap import InstallFailed
-from meshd.install.llama_choice import BuildTarget, LlamaChoice, Sha256
+from meshd.install.llama_choice import SHA256_PATTERN, BuildTarget, LlamaChoice
 from meshd.install.wheel import installed_wheel
 
 _GPU_VENDORS: Final = {"cuda": "NVIDIA's GPUs", "rocm": "AMD's GPUs with ROCm"}
 # A compiled llama.cpp is shared only up to this many bytes, because its wheel is held in memory. Only CUDA and ROCm
 # builds exceed the limit.
 _MAX_COMPILED: Final = 100 << 20
+
+Sha256 = Annotated[str, msgspec.Meta(pattern=SHA256_PATTERN)]
 
 
 class LlamaOffer(msgspec.Struct, frozen=True):

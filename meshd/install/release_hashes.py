@@ -15,7 +15,7 @@ from meshd.inference.llama_engine.location import RELEASE
 from meshd.install import archives, downloads
 from meshd.install.archives import Archive
 from meshd.install.bootstrap import InstallFailed
-from meshd.install.llama_choice import LlamaChoice
+from meshd.install.llama_choice import LlamaChoice, counterpart
 
 LISTING: Final = "https://api.github.com/repos/ggml-org/llama.cpp/releases/tags/{tag}"
 # At most this many bytes of GitHub's description of the release are read.
@@ -35,15 +35,14 @@ def published(release: str) -> LlamaChoice:
     """Return a release with the hashes of those archives that meshd can use on some platform."""
     try:
         tag = release if _BUILD_TAG.fullmatch(release) else _build_tag(f"v{release.removeprefix('v')}")
-        listed = LlamaChoice(tag, hashes_untrusted(downloads.read(LISTING.format(tag=tag), _LISTING_BYTES)))
-    except InstallFailed as failed:
+        hashes = hashes_untrusted(downloads.read(LISTING.format(tag=tag), _LISTING_BYTES))
+        files = (counterpart(pinned, tag, hashes) for pinned in archives.all_files())
+        return LlamaChoice(tag, {file.name: file.sha256 for file in files if file.sha256})
+    except (InstallFailed, ValueError) as failed:
         raise InstallFailed(
             f"GitHub does not tell the hashes of llama.cpp {release}: {failed}; "
             "check the name, or unpack that release yourself and name its folder"
         ) from None
-    return LlamaChoice(
-        tag, {file.name: file.sha256 for file in map(listed.counterpart, archives.all_files()) if file.sha256}
-    )
 
 
 def _build_tag(version: str) -> str:

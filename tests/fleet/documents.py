@@ -1,8 +1,8 @@
 """What devices answer to ``read_node`` and ``facts``."""
 
 from meshd.fleet.documents.answers import DeviceFacts
-from meshd.fleet.documents.decoder import decode
 from meshd.fleet.documents.node import SeenPeer, SeenStatus
+from meshd.install.decoder import decode
 from tests.status.doctor import documents
 
 ME = "f" * 32

@@ -20,7 +20,7 @@ from meshd.install.archives import Platform, Trial, TrialFailed
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.engines import LlamaSources, install_engine
 from meshd.install.llama_choice import PINNED, BuildTarget, LlamaChoice
-from meshd.install.upgrade.messages import BuildWheel, NodeBuild
+from meshd.install.upgrade.messages import AskBuild, BuildWheel, NodeBuild
 from tests import move_pin
 from tests.fleet.documents import device_facts
 from tests.install.mirror import keep_engines_in, mirror, write_archive
@@ -175,6 +175,27 @@ def test_the_latest_choice_wins_between_an_overlay_and_its_base(tmp_path, monkey
         chosen_llama.record(LlamaChoice(f"b{number}"), None)
         enter("overlay", "base")
         assert chosen_llama.current().name == f"b{number}"
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"name": "../b1"},
+        {"files": {"../a": "0" * 64}},
+        {"files": {"a": "../b"}},
+        {"files": {"a": 1}},
+        {"files": {f"a{number}": "0" * 64 for number in range(129)}},
+        {"target": {"system": "x" * 65, "arch": "x86_64"}},
+        {"target": {"system": "Linux", "arch": "x86_64", "features": ["avx"] * 257}},
+    ],
+)
+def test_an_invalid_choice_is_refused_in_a_message_and_in_a_file(tmp_path, fields):
+    choice = {"name": TAG, **fields}
+    with pytest.raises(msgspec.ValidationError, match="llama"):
+        msgspec.msgpack.decode(msgspec.msgpack.encode({"llama": choice}), type=AskBuild)
+    (tmp_path / chosen_llama.CARRIED_FILE).write_bytes(msgspec.json.encode(choice))
+    with pytest.raises(bootstrap.InstallFailed, match="cannot be read"):
+        chosen_llama.resolve(str(tmp_path))
 
 
 def test_a_release_may_have_a_later_minor_version_of_cuda():

@@ -6,7 +6,7 @@ from typing import Annotated, ClassVar, Final, Literal
 
 from msgspec import Meta
 
-from meshd.install.llama_choice import LlamaChoice, Name
+from meshd.install.llama_choice import NAME_PATTERN, LlamaChoice
 from meshd.links.codec import Packed
 
 # A new build is rolled back unless it is confirmed within a time limit. A request may set that limit to at most this
@@ -49,7 +49,7 @@ class NodeBuild(Packed, frozen=True):
     failure: Reason = ""
     trouble: Reason = ""
     kernels: Annotated[tuple[Annotated[str, Meta(max_length=64)], ...], Meta(max_length=32)] | None = None
-    llama: Name | None = None
+    llama: Annotated[str, Meta(pattern=NAME_PATTERN)] | None = None
     llama_misfit: Reason = ""
 
 

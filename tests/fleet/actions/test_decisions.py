@@ -19,10 +19,10 @@ from meshd.fleet.actions.rolling import REDUNDANCY_S, unreplicated_ranges
 from meshd.fleet.actions.rotate import barred_id, rings
 from meshd.fleet.clones import Disk, clones, moved
 from meshd.fleet.documents.answers import SurveyResult
-from meshd.fleet.documents.decoder import decode
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger, LedgerEntry
 from meshd.fleet.packages.wheels import ROOT, WheelSet, build, fits, supplied
+from meshd.install.decoder import decode
 from meshd.install.services import keepalive
 from meshd.planning.settings import ElectionSettings
 from meshd.status.translator import status_in

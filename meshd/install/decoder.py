@@ -1,6 +1,6 @@
 """Converts parsed JSON into dataclasses, and validates it against their type annotations.
 
-msgspec does this for the rest of meshd, but the administrator's machine may have only the standard library.
+msgspec does this for the rest of meshd, but a machine that runs mass-equip may have only the standard library.
 """
 
 from __future__ import annotations
@@ -28,6 +28,9 @@ def _value(kind: Any, found: Any, path: str) -> Any:
     if container in (list, tuple):
         _require(list, found, path)
         return container(_value(get_args(kind)[0], each, f"{path}[{index}]") for index, each in enumerate(found))
+    if container is dict:
+        _require(dict, found, path)
+        return {key: _value(get_args(kind)[1], each, f"{path}[{key!r}]") for key, each in found.items()}
     if dataclasses.is_dataclass(kind):
         return _record(kind, found, path)
     _require(kind, found, path)
@@ -42,7 +45,7 @@ def _record(kind: Any, found: Any, path: str) -> Any:
         place = f"{path}.{field.name}" if path else field.name
         if field.name in found:
             values[field.name] = _value(kinds[field.name], found[field.name], place)
-        elif field.default is dataclasses.MISSING:
+        elif field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING:
             raise ValueError(f"{place} is missing")
     return kind(**values)
 
