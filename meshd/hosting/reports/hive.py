@@ -9,14 +9,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Final
 
-from meshd.chain.routing.cost import Pace
+from meshd.chain.routing.cost import Pace, RequestShape, route_cost
 from meshd.directory import Directory, Member
 from meshd.hosting.hosted_model import HostedModel, NodeFacts
 from meshd.status.coverage import CoverageSegment, counts, covered, format_ranges, missing, segments
 from meshd.status.model import ModelState
-from meshd.vocabulary import LayerRange, ModelSpec, NodeId
+from meshd.vocabulary import Hop, LayerRange, ModelSpec, NodeId, Route
 
 # Advertised times per layer are raised to this minimum, because the synthetic test model may advertise zero.
 _MIN_LAYER_S: Final = 5e-5
@@ -58,32 +59,47 @@ class Hive:
         spares = (spare.advert.offer.layers for spare in self.spares if spare.node_id not in holders)
         return min(counts(filter(None, spares), layers.end)[layers.start :])
 
-    def slowdowns(self) -> dict[NodeId, float | None]:
+    def slowdowns(self, directory: Directory) -> dict[NodeId, float | None]:
         """Return how many times slower decoding would be if a node failed, for each node with unreplicated layers.
 
         A value of None means that the model would become unavailable.
         """
-        now_s = self._token_s() if self.answers else None
-        if now_s is None:
+        directory = directory.focused(self.digest)
+        now_s = self._token_s(directory) if self.answers else None
+        if not now_s:
             return {}
         needed = [self.holders[stage.holders[0]] for stage in self.stages if stage.replicas == 1]
         needed += [spare for spare in self.spares if any(_has(spare, gap) for gap in self.missing)]
-        without_s = {member.node_id: self._token_s(without=member.node_id) for member in needed}
+        without_s = {member.node_id: self._token_s(directory, without=member.node_id) for member in needed}
         return {
             node: None if then_s is None else max(1.0, round(then_s / now_s, 1)) for node, then_s in without_s.items()
         }
 
-    def _token_s(self, without: NodeId | None = None) -> float | None:
-        """Estimate the seconds per token from the nodes' start-up benchmarks, or return None if a layer is unavailable."""
-        layer_s: dict[int, float] = {}
+    def _token_s(self, directory: Directory, without: NodeId | None = None) -> float | None:
+        """Estimate the compute time per token, or return None if a layer is unavailable.
+
+        Links are left out, so that every node reports the same slowdown.
+        """
+        route = self._fastest_route(without)
+        return route_cost(directory, route, RequestShape(), _pace).compute_s if route else None
+
+    def _fastest_route(self, without: NodeId | None) -> Route:
+        """Return the route through each layer's fastest holder, or else its fastest spare; () if a layer has neither."""
+        stages: dict[int, tuple[NodeId, int]] = {}
         # Later entries overwrite earlier ones, so the fastest in-memory holder wins.
-        for stages in (self.spares, self.holders):
-            for member in sorted(stages, key=lambda member: -Pace.advertised(member).token_s):
-                layers = member.advert.offer.layers
-                if layers and member.node_id != without:
-                    its_s = max(Pace.advertised(member).token_s, _MIN_LAYER_S)
-                    layer_s |= dict.fromkeys(range(layers.start, min(layers.end, self.num_layers)), its_s)
-        return sum(layer_s.values()) if len(layer_s) == self.num_layers else None
+        for members in (self.spares, self.holders):
+            for member in sorted(members, key=lambda member: -_pace(member).token_s):
+                offer = member.advert.offer
+                if offer.layers and member.node_id != without:
+                    held = range(offer.layers.start, min(offer.layers.end, self.num_layers))
+                    stages |= dict.fromkeys(held, (member.node_id, offer.generation))
+        if len(stages) < self.num_layers:
+            return ()
+        hops = []
+        for (node, generation), run in groupby(range(self.num_layers), stages.__getitem__):
+            layers = list(run)
+            hops.append(Hop(node, LayerRange(layers[0], layers[-1] + 1), generation))
+        return tuple(hops)
 
     @property
     def min_replicas(self) -> int:
@@ -158,6 +174,10 @@ def present_members(directory: Directory) -> list[Member]:
 def _here(directory: Directory) -> list[Member]:
     """Return `present_members` plus the members expected back, so that a model stays known during a brief network outage."""
     return [member for _, member in sorted(directory.members.items()) if member.is_here]
+
+
+def _pace(member: Member) -> Pace:
+    return Pace(token_s=max(Pace.advertised(member).token_s, _MIN_LAYER_S))
 
 
 def _has(member: Member, some_of: LayerRange) -> bool:

@@ -47,7 +47,7 @@ def no_spare(directory: Directory, hive: Hive) -> Iterator[NodeRemark]:
 
 def pending(directory: Directory, hive: Hive) -> Iterator[NodeRemark]:
     """Yield the nodes whose layers will soon have an on-disk fallback, each with the effect of its failing now."""
-    for node in (node for node, slowdown in hive.slowdowns().items() if slowdown is None):
+    for node in (node for node, slowdown in hive.slowdowns(directory).items() if slowdown is None):
         others = [member.advert.offer for member in hive.holders if member.node_id != node]
         unwilling = [member.node_id for member in hive.holders if member.advert.offer.no_spare == NoSpare.SLOW]
         on_disks = stored(directory.focused(hive.digest), hive.digest, [node, *unwilling])

@@ -85,7 +85,7 @@ def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
             for stage in hive.stages
             if stage.replicas == 1
         ],
-        without=[(directory.label(node), slowdown) for node, slowdown in hive.slowdowns().items()],
+        without=[(directory.label(node), slowdown) for node, slowdown in hive.slowdowns(directory).items()],
         min_replicas=hive.min_replicas,
         status=hive.status,
         idle=hive.idle,
