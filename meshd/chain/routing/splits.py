@@ -42,12 +42,10 @@ _MTP_DRAFTS_PER_STEP: Final = 2  # An MTP head typically drafts this many tokens
 class Split:
     """A route on which replicas of the same layers each compute a part of them, as a pipeline.
 
-    ``gain`` is the expected speedup over the route that it replaces. ``for_prompt`` is True if most of that gain comes
-    from prefilling the ``prompt_len`` tokens.
+    ``for_prompt`` is True if most of the time that it saves comes from prefilling the ``prompt_len`` tokens.
     """
 
     hops: Route
-    gain: float
     for_prompt: bool
     prompt_len: int
     tokens_per_s: float
@@ -227,7 +225,7 @@ def _if_faster(hops: Route, new: tuple[float, float], old: tuple[float, float], 
     if old[0] + longer * old[1] < MIN_RELATIVE_SPEED * (new[0] + longer * new[1]):
         return None
     for_prompt = old[0] - new[0] > old[1] - new[1]
-    return Split(hops, sum(old) / sum(new), for_prompt, work.prompt_len, work.response_tokens / sum(new))
+    return Split(hops, for_prompt, work.prompt_len, work.response_tokens / sum(new))
 
 
 def _even_routes(team: Sequence[_Replica], work: RequestShape) -> list[Route]:

@@ -180,9 +180,11 @@ def test_replicas_share_an_answer_for_the_models_own_head_whose_stage_gets_fewer
     assert widths(best_split(replicas(4, 4), work)) in ([16, 14], [17, 13])
 
 
-def test_a_split_for_the_models_own_head_must_beat_the_windows_of_a_lone_node():
+def test_a_split_for_the_models_own_head_must_beat_the_windows_of_a_lone_node(monkeypatch):
     assert best_split(replicas(4, 6.5), WITH_HEAD) is None
-    assert 1.1 < best_split(replicas(4, 4), WITH_HEAD).gain < 1.3
+    assert best_split(replicas(4, 4), WITH_HEAD)
+    monkeypatch.setattr(splits, "MIN_SPEEDUP", 1.3)
+    assert best_split(replicas(4, 4), WITH_HEAD) is None
 
 
 def test_a_cut_outlives_small_changes_of_speed():
