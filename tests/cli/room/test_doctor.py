@@ -137,7 +137,7 @@ def test_what_if_covers_every_model(capsys: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.parametrize(
     ("more", "told"),
     [
-        ({"can_split": True, "layer_ms": 10}, "a single response: up to 1.5"),
+        ({"can_split": True, "layer_ms": 10}, "a single response: up to 1.34"),
         ({"can_split": True, "layer_ms": 0.1}, "a single response: hardly faster"),  # the hop costs more than it saves
         ({}, "a single response: no faster"),
     ],
