@@ -494,7 +494,7 @@ class BanditPlanner:
         Both can be wrong, so any other route is retried too, as often as `MIN_RELATIVE_SPEED` allows on average.
         """
         model = self._routing_of(digest)
-        estimated_s = {each.hops: work.response_tokens / each.prior_tps for each in candidates}
+        estimated_s = {each.hops: work.response_tokens * each.arm.success / each.prior_tps for each in candidates}
         expected_s = {hops: ADVERTISED_TOLERANCE * seconds for hops, seconds in estimated_s.items()}
         promising = _near_best(estimated_s)
         for each in candidates:
@@ -505,10 +505,12 @@ class BanditPlanner:
                 arm = each.arm
             if arm.tps:
                 prefill_s = route_cost(directory, each.hops, work).prefill_s(work)
-                expected_s[each.hops] = (prefill_s + work.response_tokens / arm.tps) / each.arm.success
+                expected_s[each.hops] = prefill_s + work.response_tokens / arm.tps
         credit_s = (1.0 - MIN_RELATIVE_SPEED) * min(expected_s.values()) / len(candidates)
         overdue = {hops for hops, seconds in expected_s.items() if seconds <= credit_s * model.skipped[hops]}
-        eligible = _near_best(expected_s) | promising | overdue
+        # Past failures let slower routes take part, but exclude none: the bandit already weighs them.
+        reliable = _near_best({each.hops: expected_s[each.hops] / each.arm.success for each in candidates})
+        eligible = _near_best(expected_s) | reliable | promising | overdue
         return [each for each in candidates if each.hops in eligible]
 
     def _scored(
