@@ -152,7 +152,7 @@ def test_a_minor_release_computes_the_same_bits_and_shares_its_kv_cache(python_w
         pinned, newer = (status_of(room, name) for name in room.nodes)
         assert newer["engine_info"]["version"] != pinned["engine_info"]["version"]
         assert newer["engine_info"]["kernels"] == pinned["engine_info"]["kernels"] != "library"
-        assert "libmtmd" in one_line("\n".join(each for each in newer["warnings"] if "llama.cpp" in each))
+        assert "libmtmd" in one_line("\n".join(each for each in newer["warnings"] if "this llama.cpp" in each))
         wanted = generate(room, "pinned", **request)
         response, recovery = fail_over(room, "pinned", "newer", **request)
     assert "Wednesday" in response.text
