@@ -66,6 +66,8 @@ OFFER_PATH: Final = "/llama"  # An inviting node serves its llama.cpp build at t
 # This file enables bytecode caching, and is written into every virtual environment that meshd creates.
 _BYTECODE_FILE: Final = "meshd-bytecode.pth"
 _CHOSEN_LLAMA: Final = "meshd_engines/chosen"  # This folder of site-packages is `location.CHOSEN`.
+# Clearing an environment fails if a running process writes bytecode into it meanwhile, so it is tried this often.
+_VENV_ATTEMPTS: Final = 3
 # The installer reads at most this many bytes of a file that it downloads itself.
 _MAX_DOWNLOAD: Final = 1 << 25
 _WINDOWS: Final = os.name == "nt"
@@ -768,7 +770,8 @@ def make_environment(folder: Path, *, shared: bool, python: str | None = None) -
     """
     folder.mkdir(parents=True, exist_ok=True)
     flags = ["--clear", "--without-pip", *(["--system-site-packages"] if shared else [])]
-    if output_of(python or os.path.realpath(sys.executable), "-Im", "venv", *flags, folder) is None:
+    program = python or os.path.realpath(sys.executable)
+    if all(output_of(program, "-Im", "venv", *flags, folder) is None for _ in range(_VENV_ATTEMPTS)):
         raise InstallFailed(f"no Python environment can be made in {folder}; is its disk full or read-only?")
     keep_bytecode(folder)
 
