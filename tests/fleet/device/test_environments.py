@@ -16,6 +16,7 @@ import pytest
 
 from meshd.fleet.device import environments, places
 from meshd.install.bootstrap import InstallFailed, environment
+from tests.rooms import until
 
 
 @pytest.fixture(autouse=True)
@@ -142,5 +143,10 @@ def test_a_bundle_is_installed_shared_and_verified(monkeypatch: pytest.MonkeyPat
     second.write_text("")
     assert environments.damage() == "dep.py is missing or damaged"
     build("1-b", list(contents), fresh=True)
-    environments.tidy()
-    assert [path.name for path in places.environments().iterdir()] == ["1-b"]
+
+    def kept() -> list[str]:
+        environments.tidy()
+        return [path.name for path in places.environments().iterdir()]
+
+    # An environment is in use, and so is kept, until its bytecode has been compiled in the background.
+    until(lambda: kept() == ["1-b"], "only the current environment is left")
