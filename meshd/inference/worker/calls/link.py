@@ -18,6 +18,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Final
 
 from msgspec import Struct, structs
@@ -34,7 +35,7 @@ from meshd.models.sizes.offload import DeviceShare
 
 # Each socket read asks for this many bytes. With more, malloc would map and unmap memory on every read.
 _READ_BYTES: Final = 64 << 10
-# The worker sends a heartbeat at this interval.
+# The worker sends a heartbeat at this interval while it has work or its counters change.
 _HEARTBEAT_S: Final = 0.25
 # A worker without sessions is idle once it has waited this long for a call. By then its loop has released its memory,
 # and its counters have stopped changing.
@@ -191,12 +192,23 @@ class WorkerLink:
         return True
 
     def _beat(self) -> None:
-        while self._write(framing.encode(0, 0.0, Message(framing.HEALTH, body=pack(self._health())))):
+        health = self._health()
+        while self._write(framing.encode(0, 0.0, Message(framing.HEALTH, body=pack(health)))):
+            health = self._next_heartbeat(health)
+        self._on_end()
+
+    def _next_heartbeat(self, last: EngineHealth) -> EngineHealth:
+        """Wait until a heartbeat is due, and return it. A worker that only waits for calls rarely wakes the daemon."""
+        due_at = time.monotonic() + framing.IDLE_HEARTBEAT_S
+        while True:
             if self._active.is_set():
                 time.sleep(_HEARTBEAT_S)
             else:
-                self._active.wait(framing.IDLE_HEARTBEAT_S)
-        self._on_end()
+                self._active.wait(due_at - time.monotonic())
+            health = self._health()
+            has_work = health.sessions or health.queue_depth or not self._waited_s
+            if has_work or replace(health, tick=last.tick) != last or time.monotonic() >= due_at:
+                return health
 
 
 def to_error_reply(error: Exception) -> MeshdError:

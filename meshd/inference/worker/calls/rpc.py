@@ -4,7 +4,7 @@ A call spawns no task. All calls triggered by one read are sent in one write (`l
 together.
 
 Invariants: every call that is not cancelled gets exactly one final reply, at the latest from `fail_all`. Calls in
-flight and unsent bytes are bounded (Busy). The worker sends four heartbeats a second, and the link closes after
+flight and unsent bytes are bounded (Busy). A busy worker sends four heartbeats a second, and the link closes after
 `HEARTBEAT_TIMEOUT_S` without one.
 """
 
