@@ -11,7 +11,6 @@ replicated, including to standbys that join later.
 from __future__ import annotations
 
 import logging
-import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -44,6 +43,7 @@ from meshd.inference.served import ServedModel
 from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Links, Stream
 from meshd.models.sizes.experts import has_experts
+from meshd.ticks import Rounds
 from meshd.vocabulary import MB, Hop, NodeId
 
 # The retry delay for a failed standby starts at the first value and doubles up to the second.
@@ -75,8 +75,10 @@ _MAX_ENDED_HOPS: Final = 64
 _MAX_CACHED_CONVERSATIONS: Final = 8  # A standby that joins later receives this many recent conversations.
 # A cached conversation is sent to a standby at most this many times, because the standby may be out of memory.
 _MAX_SEND_ATTEMPTS: Final = 3
-# The sender checks at this interval whether any cached conversation still needs to be replicated.
+# The sender checks whether any cached conversation still needs to be replicated at the first interval after a change,
+# and otherwise at the second.
 _IDLE_POLL_S: Final = 2.0
+_RESYNC_S: Final = 30.0
 
 _log = logging.getLogger(__name__)
 
@@ -184,7 +186,7 @@ class CopySender:
         self._settings = settings
         self._replicated: dict[HopSession, _ReplicatedHop] = {}
         self._cached: deque[_CachedHop] = deque(maxlen=_MAX_ENDED_HOPS)  # The oldest entry comes first.
-        self._newly_cached = trio.Event()
+        self._rounds = Rounds(_RESYNC_S, inputs=self._placement_inputs, is_busy=self._has_retries)
         # While the cached KV state of a finished stage is being exported through a temporary engine session, this
         # refers to that stage.
         self._reopened: HopSession | None = None
@@ -426,7 +428,7 @@ class CopySender:
         cached = _CachedHop(one, hop.reusable, trio.current_time() + self._settings.keep_s, dict.fromkeys(whole, 0))
         cached.is_urgent = not any(known.shared(other.transcript) >= cached.end for other in self._hops)
         self._cached.append(cached)
-        self._newly_cached.set()
+        self._rounds.wake()
 
     def _is_fully_replicated(self, one: _ReplicatedHop, feed: _StandbyStream) -> bool:
         """Return whether a standby has received enough of a finished stage's state for replication to stop.
@@ -449,16 +451,21 @@ class CopySender:
     async def _replicate_cached_conversations(self) -> None:
         """Finish replicating cached conversations, oldest first to preserve their eviction order."""
         while True:
-            with trio.move_on_after(_IDLE_POLL_S if self._cached else math.inf):
-                await self._newly_cached.wait()
+            await self._rounds.wait(_IDLE_POLL_S)
             await trio.sleep(_FOLLOW_UP_DELAY_S)
-            self._newly_cached = trio.Event()
             for cached in list(self._cached):
                 if cached in self._cached:
                     await self._protect(cached)
             for cached in list(self._cached)[:-_MAX_CACHED_CONVERSATIONS]:
                 if not cached.is_urgent:
                     self._cached.remove(cached)
+
+    def _placement_inputs(self) -> object:
+        directory = self._roster.directory
+        return directory.announced, [member.health.yielding for member in directory.members.values()], bool(self._hops)
+
+    def _has_retries(self) -> bool:
+        return any(each.is_urgent or each.replicated.failed or any(each.tries_left.values()) for each in self._cached)
 
     async def _protect(self, cached: _CachedHop) -> None:
         one = cached.replicated

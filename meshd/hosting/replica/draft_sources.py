@@ -52,7 +52,7 @@ from meshd.models.sizes.offload import GpuLimit
 from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.models.storage.store_thread import in_store_thread
 from meshd.planning.node_memory import draft_size
-from meshd.ticks import next_tick
+from meshd.ticks import next_tick, tick
 from meshd.vocabulary import MB, ModelSpec, NodeId, Route
 
 log = logging.getLogger(__name__)
@@ -385,8 +385,7 @@ class DraftService:
                     self._check_memory(size_bytes, more_bytes=0)
                 if not (health := loaded.engine.health()).alive:
                     raise EngineFailed(f"its process has ended: {health.reason}")
-                with trio.move_on_at(next_tick(POLL_S)):
-                    await loaded.engine.closed()
+                await tick(POLL_S)
         finally:
             self._loaded = None
             loaded.close()
