@@ -23,7 +23,7 @@ Failure detection:
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Final
@@ -55,7 +55,8 @@ from meshd.vocabulary import NodeId
 
 # A connection remembers the send times of at most this many unanswered pings.
 MAX_TRACKED_PINGS: Final = 8
-# A pong has this key if its sender takes part in a request. Older releases neither send nor read it.
+# A pong has this key if its sender takes part in a request, and the value is whether any request there uses the
+# network. Older releases neither send nor read it.
 _BUSY_FIELD: Final = "busy"
 
 
@@ -101,6 +102,7 @@ class PeerLink:
         early: Iterable[Event] = (),
         timing: LinkTiming | None = None,
         is_busy: Callable[[], bool] = lambda: False,
+        is_interactive: Callable[[], bool] = lambda: True,
     ) -> None:
         self.run_id = run_id  # This identifies the peer's process, so that a restart can be detected.
         # The peer's process sends this same secret on all its connections to this node, which shows that they belong
@@ -124,6 +126,7 @@ class PeerLink:
         self._early = list(early)  # These events arrived together with the handshake.
         self._timing = timing or LinkTiming()
         self._is_busy = is_busy
+        self._is_interactive = is_interactive
         self._pacer = Pacer()
         self._burst_timer = trio.CancelScope()  # Its deadline wakes the writer task for the next background burst.
         self._streams: dict[int, PeerStream] = {}
@@ -208,6 +211,11 @@ class PeerLink:
         """The large write after which pings have gone unanswered, if there is one."""
         write = self._unconfirmed
         return write if write is not None and self._nonce > write.last_ping else None
+
+    @property
+    def has_watchers(self) -> bool:
+        """Whether a caller is within `watch`, as every request is for the links that it uses."""
+        return self._watchers > 0
 
     @property
     def _is_watched(self) -> bool:
@@ -364,7 +372,7 @@ class PeerLink:
             self._end_interval()
 
     def _on_ping(self, nonce: int) -> None:
-        self.mux.pong(nonce, {_BUSY_FIELD: True} if self._is_busy() else {})
+        self.mux.pong(nonce, {_BUSY_FIELD: self._is_interactive()} if self._is_busy() else {})
         now = trio.current_time()
         has_same_interval = abs(now - self._peer_pinged_at - self._interval_s) < _PIGGYBACK_SLACK_S
         self._peer_pinged_at = now
@@ -437,16 +445,18 @@ class PeerLink:
     def background_bytes_per_s(self) -> float:
         """Return the rate that background streams can expect, or infinity if no request limits it."""
         now = trio.current_time()
-        if self._is_busy():
-            self._pacer.note_request(now)
+        self._note_own_request(now)
         return self._pacer.bytes_per_s(now)
+
+    def _note_own_request(self, now: float) -> None:
+        if self._is_busy():
+            self._pacer.note_request(now, is_interactive=self._is_interactive())
 
     def _write_background(self) -> bool:
         """Write one burst of background data if the pacer allows it, and return whether it did."""
         now = trio.current_time()
         pacer = self._pacer
-        if self._is_busy():
-            pacer.note_request(now)
+        self._note_own_request(now)
         if pacer.is_idle(now):
             self._transport.write(self._next_bytes(background=True))
             if not self._sent_at:
@@ -455,7 +465,7 @@ class PeerLink:
         if now < pacer.next_burst_at:
             self._burst_timer.deadline = pacer.next_burst_at
             return False
-        burst = b"" if pacer.needs_baseline else self._next_bytes(pacer.burst_bytes, background=True)
+        burst = b"" if pacer.needs_baseline else self._next_bytes(pacer.limit_bytes(now), background=True)
         pacer.sent(self._queue_ping(), len(burst), now)
         self._transport.write(burst + self._next_bytes())
         return True
@@ -500,17 +510,17 @@ class PeerLink:
             case Pinged(nonce):
                 self._on_ping(nonce)
             case Ponged(nonce, state):
-                self._on_pong(nonce, is_peer_busy=_BUSY_FIELD in state)
+                self._on_pong(nonce, state)
             case GoingAway(reason):
                 self._goaway = reason
             case _:
                 pass  # Events for unknown streams are ignored.
 
-    def _on_pong(self, nonce: int, *, is_peer_busy: bool) -> None:
+    def _on_pong(self, nonce: int, state: Mapping[str, object]) -> None:
         now = trio.current_time()
         self._pacer.acked(nonce, now)
-        if is_peer_busy:
-            self._pacer.note_request(now)
+        if _BUSY_FIELD in state:
+            self._pacer.note_request(now, is_interactive=bool(state[_BUSY_FIELD]))
         if (write := self._unconfirmed) is not None and nonce > write.last_ping:
             self._unconfirmed = None
             if self.when_delivered is not None:

@@ -7,6 +7,9 @@ acknowledged, or after `BURST_INTERVAL_S` at the latest, so late acknowledgement
 As in LEDBAT (RFC 6817), the burst size follows the queueing delay. But that delay is not measured against the lowest
 round-trip time (RTT) ever seen, because Wi-Fi jitter or a busy CPU would then look like a queue. Instead, the sender
 lets the link drain after each round of bursts, and sends a ping without data. Only delay beyond that baseline counts.
+
+So many bursts and pings take about a tenth of a slow core. While no request of either end uses the network, the bursts
+of a round are therefore coalesced.
 """
 
 from __future__ import annotations
@@ -54,16 +57,26 @@ class Pacer:
         self._is_slow_start = True
         self._round_bursts = _SLOW_START_ROUND_BURSTS
         self._bursts_left = 0
-        self._sent_at = -math.inf
+        self._due_at = -math.inf
         self._busy_at = -math.inf
+        self._interactive_at = -math.inf
         self._acked_at = -math.inf
         self._baseline_s = 0.0
-        self._unacked: dict[int, tuple[int, float]] = {}  # This maps a ping's nonce to its burst's size and send time.
+        # This maps a ping's nonce to the size, the number of bursts and the send time of the write before it.
+        self._unacked: dict[int, tuple[int, int, float]] = {}
         self._samples: list[tuple[int, float]] = []  # Each item is the size and the RTT of a burst of this round.
 
-    def note_request(self, now: float) -> None:
-        """Record that one end of the connection takes part in a request."""
+    def note_request(self, now: float, *, is_interactive: bool) -> None:
+        """Record that one end of the connection takes part in a request, which is interactive if it uses the network."""
         self._busy_at = now
+        if is_interactive:
+            self._interactive_at = now
+
+    def limit_bytes(self, now: float) -> int:
+        """Return the most that the next write may carry."""
+        if now < self._interactive_at + LINGER_S:
+            return self.burst_bytes
+        return self.burst_bytes * max(1, min(self._bursts_left, _FAST_BURST_BYTES // self.burst_bytes))
 
     def is_idle(self, now: float) -> bool:
         """Return whether both ends are known to be idle, so that data needs no pacing."""
@@ -85,15 +98,16 @@ class Pacer:
         """The earliest time for the next burst. It is infinite while the link drains."""
         if not self._unacked:
             return -math.inf
-        interval_s = TARGET_DELAY_S if self.burst_bytes >= _FAST_BURST_BYTES else BURST_INTERVAL_S
-        return math.inf if self.needs_baseline else self._sent_at + interval_s
+        return math.inf if self.needs_baseline else self._due_at
 
     def sent(self, nonce: int, size_bytes: int, now: float) -> None:
         """Record the ping that follows a burst. A size of 0 marks the baseline ping, which starts a round."""
-        self._unacked[nonce] = size_bytes, now
-        self._sent_at = now
+        bursts = max(1, round(size_bytes / self.burst_bytes))
+        interval_s = TARGET_DELAY_S if self.burst_bytes >= _FAST_BURST_BYTES else BURST_INTERVAL_S
+        self._unacked[nonce] = size_bytes, bursts, now
+        self._due_at = now + bursts * interval_s
         if size_bytes:
-            self._bursts_left -= 1
+            self._bursts_left = max(0, self._bursts_left - bursts)
         else:
             self._bursts_left = self._round_bursts
 
@@ -102,10 +116,10 @@ class Pacer:
         self._acked_at = now
         if nonce not in self._unacked:
             return
-        size_bytes, sent_at = self._unacked.pop(nonce)
+        size_bytes, bursts, sent_at = self._unacked.pop(nonce)
         rtt_s = now - sent_at
         if size_bytes:
-            self._samples.append((size_bytes, rtt_s))
+            self._samples.append((size_bytes // bursts, self._baseline_s + (rtt_s - self._baseline_s) / bursts))
             return
         if self._samples:
             self._resize(*sorted((self._baseline_s, rtt_s)))

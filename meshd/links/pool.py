@@ -408,7 +408,11 @@ class LinkPool:
             early=guest.greeting.early,
             timing=self._settings.timing,
             is_busy=self.is_busy,
+            is_interactive=self._has_watched_link,
         )
+
+    def _has_watched_link(self) -> bool:
+        return any(link.has_watchers for link in self._all())
 
     def _note_way(self, node_id: NodeId) -> None:
         if (link := self.live(node_id)) is not None:

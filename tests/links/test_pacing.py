@@ -18,6 +18,8 @@ class Outcome:
     utilisation: float = 0.0
     wait_s: float = 0.0  # Other traffic would wait this long in the queue, on average over time.
     burst_bytes: int = 0
+    writes: int = 0
+    longest_queue_s: float = 0.0
 
 
 def steady(_rng, _now):
@@ -32,8 +34,11 @@ def delay_bursts(rng, now):
     return rng.uniform(0.01, 0.06) if now % 1 > 0.7 else rng.expovariate(1000)
 
 
-def simulate(mbit, rtt_s, jitter=steady, *, seconds=20, senders=1, bucket_bytes=0, seed=1):
-    """Run senders that always have data through one queue. ``bucket_bytes`` makes it a token bucket shaper."""
+def simulate(mbit, rtt_s, jitter=steady, *, seconds=20, senders=1, bucket_bytes=0, seed=1, local_until=0):
+    """Run senders that always have data through one queue. ``bucket_bytes`` makes it a token bucket shaper.
+
+    Before ``local_until``, the running request does not use the network, so nothing waits in the queue.
+    """
     rate = mbit * 125_000
     rng = Random(seed)
     nonces = count()
@@ -54,10 +59,15 @@ def simulate(mbit, rtt_s, jitter=steady, *, seconds=20, senders=1, bucket_bytes=
         if pong_at(pacer) <= now:
             pacer.acked(pongs[pacer].popleft()[1], now)
             continue
-        size = 0 if pacer.needs_baseline else pacer.burst_bytes
+        is_interactive = now >= local_until
+        pacer.note_request(now, is_interactive=is_interactive)
+        size = 0 if pacer.needs_baseline else pacer.limit_bytes(now)
+        outcome.writes += 1
         queued_s = max(0.0, free_at - now)
         free_at = max(free_at, now - bucket_bytes / rate) + size / rate
-        outcome.wait_s += (max(0.0, free_at - now) ** 2 - queued_s**2) / 2 / seconds
+        outcome.longest_queue_s = max(outcome.longest_queue_s, free_at - now)
+        if is_interactive:
+            outcome.wait_s += (max(0.0, free_at - now) ** 2 - queued_s**2) / 2 / (seconds - local_until)
         outcome.utilisation += size / rate / seconds
         nonce = next(nonces)
         pacer.sent(nonce, size, now)
@@ -100,3 +110,17 @@ def test_busy_cpus_get_large_bursts_only_on_a_link_that_carries_them():
 def test_a_transfer_does_not_starve_behind_the_queue_of_another_program():
     outcome = simulate(8, 1.0, lambda rng, _now: rng.uniform(0, 0.1), seconds=200)
     assert outcome.utilisation * 1e6 > 0.9 * MIN_BYTES_PER_S
+
+
+@pytest.mark.parametrize(("mbit", "rtt_s"), [(2, 0.002), (10, 0.001), (10, 0.02), (50, 0.002)])
+@pytest.mark.parametrize("jitter", [steady, busy_cpu, delay_bursts])
+def test_beside_a_local_request_a_transfer_needs_few_writes(mbit, rtt_s, jitter):
+    fine = simulate(mbit, rtt_s, jitter)
+    coalesced = simulate(mbit, rtt_s, jitter, local_until=math.inf)
+    assert coalesced.writes < fine.writes / 2
+    assert coalesced.utilisation > 0.9 * fine.utilisation
+    assert coalesced.longest_queue_s < 0.25
+
+
+def test_the_queue_is_short_again_once_a_request_uses_the_network():
+    assert simulate(10, 0.001, seconds=6, local_until=5).wait_s < MAX_MEAN_WAIT_S

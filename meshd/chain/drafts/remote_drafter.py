@@ -8,6 +8,7 @@ superseded. The peer need not be trusted, because the stages verify every draft.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import Annotated, Final
 
 import trio
@@ -90,6 +91,12 @@ class RemoteSequence:
         await self._stream.send(ChangeLine(keep, tuple(ids)).message())
 
     async def guess(self) -> DraftToken:
+        # Background transfers keep a watched link's latency low. The first token waits for the prefill anyway.
+        link = self._drafter.links.live(self._drafter.node)
+        async with link.watch() if link and self._seq > 1 else nullcontext():
+            return await self._receive()
+
+    async def _receive(self) -> DraftToken:
         while self._stream is not None and (message := await self._stream.receive()) is not None:
             draft = DraftToken.read_untrusted(message)
             if draft.token >= self._drafter.vocab_size:
