@@ -15,6 +15,7 @@ of a round are therefore coalesced.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterator
 from statistics import median
 from typing import Final
@@ -33,6 +34,12 @@ _SLOW_START_ROUND_BURSTS: Final = 6
 # After slow start, one round multiplies the burst size by a factor between these two.
 _MAX_BACKOFF: Final = 0.5
 _MAX_GROWTH: Final = 1.5
+# Under jitter, two baselines say little, so the typical delay is measured against the median of this many.
+_MIN_BASELINES: Final = 4
+_MAX_BASELINES: Final = 16
+# Bursts shrink by this factor while their typical delay exceeds the limit, which leaves a margin for noise.
+_MILD_BACKOFF: Final = 0.75
+_MAX_TYPICAL_DELAY_S: Final = 0.005
 # Pacing continues this long after a request, because the next often follows. A report of idleness is valid as long.
 LINGER_S: Final = 1.0
 # A paced message takes about this long to send, unless it would be smaller than the minimum.
@@ -61,7 +68,7 @@ class Pacer:
         self._busy_at = -math.inf
         self._interactive_at = -math.inf
         self._acked_at = -math.inf
-        self._baseline_s = 0.0
+        self._baselines_s: deque[float] = deque(maxlen=_MAX_BASELINES)
         # This maps a ping's nonce to the size, the number of bursts and the send time of the write before it.
         self._unacked: dict[int, tuple[int, int, float]] = {}
         self._samples: list[tuple[int, float]] = []  # Each item is the size and the RTT of a burst of this round.
@@ -119,11 +126,14 @@ class Pacer:
         size_bytes, bursts, sent_at = self._unacked.pop(nonce)
         rtt_s = now - sent_at
         if size_bytes:
-            self._samples.append((size_bytes // bursts, self._baseline_s + (rtt_s - self._baseline_s) / bursts))
+            # A round's baseline is answered first, unless the peer skips pings.
+            if self._baselines_s:
+                baseline_s = self._baselines_s[-1]
+                self._samples.append((size_bytes // bursts, baseline_s + (rtt_s - baseline_s) / bursts))
             return
+        self._baselines_s.append(rtt_s)
         if self._samples:
-            self._resize(*sorted((self._baseline_s, rtt_s)))
-        self._baseline_s = rtt_s
+            self._resize(*sorted((self._baselines_s[-2], rtt_s)))
         self._samples = []
 
     def _resize(self, low_s: float, high_s: float) -> None:
@@ -135,16 +145,27 @@ class Pacer:
         used_bytes = max(size_bytes for size_bytes, _ in samples)
         # Jitter delays some bursts, whereas a queue delays even the fastest.
         queue_s = min(rtts_s) - high_s
+        all_rtts_s = [rtt_s for _, rtt_s in self._samples]
+        typical_baseline_s = max(low_s, median(self._baselines_s))
+        typical_delay_s = median(all_rtts_s) - typical_baseline_s
+        jitter_hides_queue = len(self._baselines_s) >= _MIN_BASELINES and typical_delay_s > _MAX_TYPICAL_DELAY_S
+        # The lowest baseline may predate the jitter, so this comparison only stops growth, and never shrinks bursts.
+        is_at_target = min(all_rtts_s) - min(self._baselines_s) > TARGET_DELAY_S
         self._round_bursts = _ROUND_BURSTS
         if queue_s > TARGET_DELAY_S:
             self._is_slow_start = False
             # Aim below the target, because the comparison above underestimates the queue.
             wanted_bytes = used_bytes * max(_MAX_BACKOFF, (high_s + TARGET_DELAY_S / 2) / min(rtts_s))
+        elif jitter_hides_queue:
+            self._is_slow_start = False
+            wanted_bytes = self.burst_bytes * _MILD_BACKOFF
+        elif is_at_target:
+            wanted_bytes = self.burst_bytes
         elif self._is_slow_start and queue_s < TARGET_DELAY_S / 2:
             self._round_bursts = _SLOW_START_ROUND_BURSTS
             wanted_bytes = max(self.burst_bytes, 2 * used_bytes)
         else:
-            allowed_s = low_s + TARGET_DELAY_S
+            allowed_s = typical_baseline_s + TARGET_DELAY_S
             wanted_bytes = max(self.burst_bytes, used_bytes * allowed_s / max(median(rtts_s), allowed_s / _MAX_GROWTH))
         floor_bytes = MIN_BYTES_PER_S * (BURST_INTERVAL_S + low_s / _ROUND_BURSTS)
         self.burst_bytes = int(min(max(wanted_bytes, floor_bytes), _MAX_BURST_BYTES))

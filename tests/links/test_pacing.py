@@ -107,6 +107,14 @@ def test_busy_cpus_get_large_bursts_only_on_a_link_that_carries_them():
     assert simulate(2, 0.0005, busy_cpu, seconds=5).burst_bytes < 2 << 10
 
 
+@pytest.mark.parametrize("mbit", [10, 100])
+def test_jitter_does_not_hide_a_queue(mbit):
+    for seed in range(20):
+        outcome = simulate(mbit, 0.001, busy_cpu, seed=seed)
+        assert outcome.wait_s < MAX_MEAN_WAIT_S, seed
+        assert outcome.utilisation > 0.25, seed
+
+
 def test_a_transfer_does_not_starve_behind_the_queue_of_another_program():
     outcome = simulate(8, 1.0, lambda rng, _now: rng.uniform(0, 0.1), seconds=200)
     assert outcome.utilisation * 1e6 > 0.9 * MIN_BYTES_PER_S

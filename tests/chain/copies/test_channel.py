@@ -10,7 +10,15 @@ from meshd.chain.copies.channel import PeerChannel, RateLimit
 from meshd.chain.copies.messages import Ack, Fragment
 from meshd.links.interface import Message
 from tests.chain.copies.rooms import virtual
+from tests.fakes.scheduling import seeded_scheduler
 from tests.links.link_pair import Ends, Radio
+
+
+@pytest.fixture(autouse=True, params=range(3))
+def _task_order(request):
+    # The order of tasks decides which packet gets which jitter.
+    with seeded_scheduler(request.param):
+        yield
 
 
 @pytest.mark.parametrize("mbit", [10, 100])

@@ -25,6 +25,7 @@ from trio._core import _run as scheduler
 
 from meshd.vocabulary import Health
 from tests.fakes import threads
+from tests.fakes.scheduling import seeded_scheduler
 
 NODE: Final[ContextVar[str]] = ContextVar("NODE", default="")
 """The name of the node that a task is part of; empty for the world's own."""
@@ -180,12 +181,11 @@ def sealed(
     def urandom(size: int) -> bytes:
         return drawn.randbytes(size)
 
-    scheduler._r.seed(seed)
     gc.collect()
     gc.disable()
     try:
         with (
-            mock.patch.object(scheduler, "_ALLOW_DETERMINISTIC_SCHEDULING", True),
+            seeded_scheduler(seed),
             mock.patch.object(random, "Random", Drawn),
             mock.patch.object(random, "SystemRandom", Drawn),
             mock.patch.object(os, "urandom", urandom),
