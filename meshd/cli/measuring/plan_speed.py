@@ -26,6 +26,9 @@ _DRAFT_MODEL_ACCEPTANCE_RATES: Final = {"prose": 0.55, "code": 0.85}
 _DRAFT_HEAD_ACCEPTANCE_RATES: Final = {"prose": 0.7, "code": 0.85}  # These acceptance rates are assumed, not measured.
 # Per byte of weights, a draft model takes this many times as long as the main model, because its layers are small.
 _DRAFT_COST_FACTOR: Final = 1.5
+# In a pipeline, the daemon competes with its worker for the CPU. For each step and each draft token, it takes as long as
+# reading this many bytes of weights. The value fits `BENCH=overhead`, and in this unit it scales with the device.
+_DAEMON_COST_BYTES: Final = 32 * MB
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,10 +148,14 @@ def plan_speed(
 
 def _speculative_token_us(spec: ModelSpec, route: RouteCost, drafter: PlannedDrafter, acceptance_rate: float) -> int:
     """Return the time per token if a draft head runs on the last stage, or a draft model on the best one."""
-    guess_s = route.compute_s * drafter.size_bytes / read_bytes(spec, spec.whole)
+    plain_s = route.pass_s()
+    byte_s = route.compute_s / read_bytes(spec, spec.whole)
+    daemon_s = _DAEMON_COST_BYTES * byte_s if len(route.stages_s) > 1 else 0.0
+    guess_s = drafter.size_bytes * byte_s + daemon_s
+    route = replace(route, stages_s=tuple(stage_s + daemon_s for stage_s in route.stages_s))
     stages = [-1] if drafter.is_head else range(len(route.stages_s))
     times_s = (speculative_token_s(route, acceptance_rate, guess_s, [at], at_exit=drafter.is_head) for at in stages)
-    return round(1e6 * min(times_s))
+    return round(1e6 * min(plain_s, *times_s))
 
 
 def faster_settings(

@@ -7,7 +7,7 @@ import pytest
 
 from meshd.chain.routing.cost import activation_bytes
 from meshd.cli import run
-from meshd.cli.measuring import plan
+from meshd.cli.measuring import plan, plan_speed
 from meshd.cli.shared.seen_room import SeenRoom
 from meshd.config import Config
 from meshd.models.sizes.experts import read_bytes
@@ -99,3 +99,16 @@ def test_each_replica_adds_to_the_speed_with_guesses(planned, monkeypatch):
     assert one["tokens_per_s"] == four["tokens_per_s"] < one["with_guesses"]["prose"] < one["with_guesses"]["code"]
     assert one["with_guesses"]["code"] < four["with_guesses"]["code"] < 4 * one["tokens_per_s"]
     assert "with speculative decoding (a small model predicts tokens): about" in planned("--nodes", "40000")
+
+
+@pytest.mark.parametrize(("nodes", "is_pipeline"), [("40000", False), ("7000,7000,7000,7000", True)])
+def test_costly_daemons_cancel_the_gain_from_speculation_only_in_a_pipeline(planned, monkeypatch, nodes, is_pipeline):
+    def gain():
+        speed = json.loads(planned("--nodes", nodes, "--json"))["speed"]
+        return speed["with_guesses"]["code"] / speed["tokens_per_s"]
+
+    monkeypatch.setattr(plan, "_drafter", lambda *_: plan.PlannedDrafter.of(SPEC, None, splits=False))
+    usual = gain()
+    assert usual > 1
+    monkeypatch.setattr(plan_speed, "_DAEMON_COST_BYTES", READ_MB * MB)
+    assert gain() == (1 if is_pipeline else usual)
