@@ -619,8 +619,13 @@ class CopySender:
         channel = self._channels[standby.node_id]
         async with channel.turn:
             size = _piece_bytes(feed, self.limit, PIECE_BYTES[1])
-            if one.unread_rows:
-                size = _piece_bytes(feed, self.limit, _PREFILL_PIECE_BYTES, _PREFILL_PIECE_STEPS * one.step_s)
+            # An engine that runs from disk also exports during its steps, so it needs no larger chunks to keep up.
+            if one.unread_rows and not engine.info.from_disk:
+                most = _PREFILL_PIECE_BYTES
+                # A chunk in transit is in memory several times, and nodes with spares are short of memory.
+                if standby.from_disk:
+                    most = min(most, one.step_rows * feed.row_bytes + PIECE_BYTES[1])
+                size = _piece_bytes(feed, self.limit, most, _PREFILL_PIECE_STEPS * one.step_s)
             # Keep the exported chunks small, except in three cases. During prefill, the engine exports only once per
             # prompt chunk. A snapshot, or a migration from disk to memory, cannot proceed until all tokens are
             # replicated. A standby that runs from disk has a fixed cost for every chunk that it receives.

@@ -41,7 +41,7 @@ class Standby:
         self._reclaim = reclaim
         self.catalog = Catalog()
         self._settings, self._counters = settings, counters
-        self._buffers: dict[Stream, bytearray] = {}
+        self._buffers: dict[Stream, bytearray | bytes] = {}
         # This counts the open replication streams for each pair of session and engine instance.
         self._writers: Counter[tuple[SessionId, int]] = Counter()
 
@@ -72,18 +72,20 @@ class Standby:
             message = await stream.receive()
         if message is None or self.catalog.get(offer.session) is not holding:
             return None
-        fragment, buffer = Fragment.read_untrusted(message), self._buffers[stream]
+        fragment = Fragment.read_untrusted(message)
         have = ack.have
-        buffer += fragment.data
+        self._buffers[stream] += fragment.data
         if sum(map(len, self._buffers.values())) > MAX_BUFFERED_BYTES:
             raise Busy("too many KV replication chunks are in flight")
         if fragment.tokens is not None:
+            piece = bytes(self._buffers[stream])
+            self._buffers[stream] = piece  # This frees the buffer, and the chunk still counts against the limit.
             if fragment.snapshot_at:
-                await self.store(engine, StorePiece(offer.session, offer.layers, fragment.snapshot_at, bytes(buffer)))
-            elif buffer or not fragment.tokens.chat:
+                await self.store(engine, StorePiece(offer.session, offer.layers, fragment.snapshot_at, piece))
+            elif piece or not fragment.tokens.chat:
                 # An older release may end a chat turn with a fragment that has tokens but no data.
-                have = await self.store(engine, StorePiece(offer.session, offer.layers, have, bytes(buffer)))
-            buffer.clear()
+                have = await self.store(engine, StorePiece(offer.session, offer.layers, have, piece))
+            self._buffers[stream] = bytearray()
             holding.parts[offer.layers] = have
             holding.transcript.extend(fragment.tokens)
             self._reclaim(max(have, holding.transcript.end))

@@ -43,10 +43,15 @@ class CallFrame(Struct, frozen=True):
 
 def encode(call: int, sent: float, message: Message) -> bytes:
     """Encode one frame. The message's ``head`` is not sent. Raises ValueError if the body is too large."""
+    return header(call, sent, message) + message.body
+
+
+def header(call: int, sent: float, message: Message) -> bytes:
+    """Encode the part of a frame that precedes its body. Raises ValueError if the body is too large."""
     if len(message.body) > MAX_BODY_BYTES:
         raise ValueError(f"a body of {len(message.body)} bytes is above {MAX_BODY_BYTES}")
     kind = message.kind.encode("ascii")
-    return b"".join((_HEADER.pack(call, sent, len(kind), len(message.body)), kind, message.body))
+    return _HEADER.pack(call, sent, len(kind), len(message.body)) + kind
 
 
 class CallDecoder:

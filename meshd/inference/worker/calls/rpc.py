@@ -45,6 +45,8 @@ Answer = Callable[[Message | MeshdError], None]
 class WorkerCaller(ABC):
     """The base class of the RPC clients through which the daemon sends requests to an engine worker."""
 
+    on_kv_claim: Callable[[], None] | None = None  # This is called when a heartbeat claims more KV memory.
+
     @abstractmethod
     def call(self, message: Message, answer: Answer) -> int:
         """Send a request and return its call id. Raises LinkLost or Busy.
@@ -147,7 +149,10 @@ class WorkerRpc(WorkerCaller):
 
     def _take_untrusted(self, number: int, message: Message) -> None:
         if message.kind == framing.HEALTH:
+            claimed_bytes = self.health.kv_claimed_bytes
             self.health = unpack_untrusted(message.body, EngineHealth)
+            if self.health.kv_claimed_bytes > claimed_bytes and self.on_kv_claim:
+                self.on_kv_claim()
             return
         what = from_err(unpack_untrusted(message.body, Err)) if message.kind == framing.FAILED else message
         answer = self._calls.get(number) if message.kind == LoadProgress.KIND else self._calls.pop(number, None)
@@ -155,7 +160,8 @@ class WorkerRpc(WorkerCaller):
             answer(what)
 
     def _send(self, number: int, message: Message) -> None:
-        self._unsent += framing.encode(number, time.perf_counter(), message)
+        self._unsent += framing.header(number, time.perf_counter(), message)
+        self._unsent += message.body
         if not CORK.holds(self._flush):
             self._flush()
 

@@ -20,6 +20,7 @@ from typing import Final
 
 from msgspec import structs
 
+from meshd import system
 from meshd.errors import BadTensor, Busy
 from meshd.inference.engine import BeginCopy, MarkCopy, StorePiece
 from meshd.inference.marks import MAX_BREAKPOINTS, Marks, marks_up_to, with_marks
@@ -34,6 +35,9 @@ from meshd.vocabulary import LayerRange, SessionId
 RESTORE_BYTES: Final = 2 << 20  # KV is restored in chunks of this size, which fit in the CPU cache.
 # A standby keeps this much of the end of a session's boundary log, which is enough if the next stage fails too.
 _LOG_TAIL_BYTES: Final = 64 << 20
+# Growing buffers leave gaps of up to half their size in the heap. The ledger does not count those, so they are returned
+# to the OS each time this much has been stored.
+_TRIM_INTERVAL_BYTES: Final = 16 << 20
 
 
 @dataclass(slots=True)
@@ -260,6 +264,7 @@ class CopyStore:
         self._ledger = ledger
         self.copies: dict[SessionId, Copy] = {}
         self._accounts: dict[SessionId, Account] = {}
+        self._untrimmed_bytes = 0
 
     @property
     def standing(self) -> dict[SessionId, StandingCopy]:
@@ -356,6 +361,10 @@ class CopyStore:
             log.extend(rows.start, end, rows.log)
             log.drop_before(log.end - _LOG_TAIL_BYTES // log.width)
         self._book(ask.session)
+        self._untrimmed_bytes += len(ask.piece)
+        if self._untrimmed_bytes >= _TRIM_INTERVAL_BYTES:
+            self._untrimmed_bytes = 0
+            system.trim_heap()
         return end
 
     def end(self, session: SessionId, *, keep: bool) -> None:
