@@ -577,6 +577,10 @@ class Engine(Protocol):
         """
         ...
 
+    def on_kv_claim(self, callback: Callable[[], None]) -> None:
+        """Set the callback for a rise of `EngineHealth.kv_claimed_bytes`, which precedes the allocation of that memory."""
+        ...
+
     def stand_by(self, standing: bool) -> None:
         """Turn standby mode on or off for an engine that runs from disk. This never blocks or fails.
 

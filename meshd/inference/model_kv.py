@@ -108,6 +108,8 @@ class ModelKv:
         granted = dict(zip(self._from_disk, grants, strict=True))
         if (own := self._served.engine) is not None:
             granted = {own: own_grant, **granted}
+            # The next rebalancing would be too late, because a pool grows in a fraction of a second.
+            own.on_kv_claim(self._divide)
         before = self._granted
         self._granted = granted
         for engine, grant in granted.items():

@@ -1,9 +1,12 @@
 """A model's KV memory is shared between the node's own layers and those that run from its disk. In virtual time."""
 
+import socket
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import trio
+import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -12,6 +15,10 @@ from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.model_kv import REBALANCE_INTERVAL_S, ModelKv
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import compute
+from meshd.inference.worker.calls.link import Vitals
+from meshd.inference.worker.calls.rpc import WorkerRpc
+from meshd.inference.worker.client import WorkerEngine
+from meshd.inference.worker.colocated import HostLink
 from meshd.inference.worker.kv.ledger import LIVE_CHAT_TTL_S
 from meshd.models.gguf.architectures import PLANNED_STATES
 from meshd.models.hash_model import parse_hash_model
@@ -125,6 +132,30 @@ async def test_weights_leave_room_for_an_own_engine_that_is_being_loaded():
         await trio.sleep(2 * REBALANCE_INTERVAL_S)
         assert spare.worker.loop.kept.occupied_bytes >= KV_BYTES // 4
         await spare.aclose()
+
+
+@virtual
+async def test_a_spare_gives_up_memory_as_soon_as_the_own_engine_claims_it():
+    daemon, worker = socket.socketpair()
+    vitals = Vitals(float)
+    HostLink(worker, vitals, load=None)  # Its heartbeat thread is not started.
+    rpc = WorkerRpc(trio.SocketStream(trio.socket.from_stdlib_socket(daemon)))
+    own = WorkerEngine(SimpleNamespace(gone=trio.Event()), rpc, HashEngine(SPEC, BACK).info)
+    spare = HashEngine(SPEC, FRONT, disk_bytes_per_s=400 * MB)
+    memory = ModelKv(SPEC, ServedModel(LocalModel(SPEC), engine=own))
+    memory.resize(KV_BYTES)
+    with daemon, worker:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(rpc.run)
+            nursery.start_soon(memory.share_with, spare)
+            await trio.testing.wait_all_tasks_blocked()
+            assert spare.worker.loop.kept.space_bytes > 900 * MB
+            began = trio.current_time()
+            vitals.claim(900 * MB)
+            await trio.testing.wait_all_tasks_blocked()
+            assert spare.worker.loop.kept.space_bytes <= 100 * MB
+            assert trio.current_time() == began
+            nursery.cancel_scope.cancel()
 
 
 @virtual

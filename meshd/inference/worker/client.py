@@ -299,6 +299,9 @@ class WorkerClient(ABC):
     def limit_caches(self, space_bytes: int | None, occupied_bytes: int = 0, reserve: CopyReserve = NO_RESERVE) -> None:
         self._notify(messages.LimitCaches(space_bytes, occupied_bytes, reserve))
 
+    def on_kv_claim(self, callback: Callable[[], None]) -> None:
+        self._link.on_kv_claim = callback
+
     def stand_by(self, standing: bool) -> None:
         if self._info.from_disk and standing == self._info.needed:
             self._info = replace(self._info, needed=not standing)

@@ -52,6 +52,7 @@ class HostLink(WorkerLink):
         on_end: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(sock, vitals.snapshot, on_end)
+        vitals.send = self.send_heartbeat
         self._vitals = vitals
         self._load = load
         self._colocated: ColocatedModel | None = None

@@ -349,8 +349,8 @@ class Loop:
             self._vitals.gpu_warning = self._gpus.warning
 
     def _before_growth(self) -> None:
-        # Report the new memory demand now, so that the node's other engines can free memory before this pass finishes.
-        self._vitals.kv_claimed = self._ledger.claimed_bytes
+        # Report the new memory demand now, so that the node's other engines can free memory before the pool takes it.
+        self._vitals.claim(self._ledger.claimed_bytes)
         self._ledger.fit_copies()
         system.trim_heap()
 

@@ -166,6 +166,10 @@ class WorkerLink:
         with self._writing:
             yield
 
+    def send_heartbeat(self, health: EngineHealth) -> bool:
+        """Send a heartbeat now, from any thread. Return False if the daemon has disconnected."""
+        return self._write(framing.encode(0, 0.0, Message(framing.HEALTH, body=pack(health))))
+
     def _read(self, timeout_s: float) -> None:
         try:
             while select.select([self._socket], [], [], timeout_s)[0]:
@@ -193,7 +197,7 @@ class WorkerLink:
 
     def _beat(self) -> None:
         health = self._health()
-        while self._write(framing.encode(0, 0.0, Message(framing.HEALTH, body=pack(health)))):
+        while self.send_heartbeat(health):
             health = self._next_heartbeat(health)
         self._on_end()
 
@@ -232,6 +236,7 @@ class Vitals:
         self._clock = clock
         self._busy_since: float | None = None
         self._rate = Rate()
+        self.send: Callable[[EngineHealth], object] = lambda _health: None  # This sends an extra heartbeat.
         self.computed_s = 0.0  # The last computation took this many seconds.
         self.tick = 0
         self.queue = 0
@@ -264,6 +269,13 @@ class Vitals:
     def finish(self) -> None:
         """Record the end of a computation and its duration."""
         self.computed_s, self._busy_since = self._clock() - (self._busy_since or 0.0), None
+
+    def claim(self, kv_bytes: int) -> None:
+        """Record the KV memory that spares must not use, and tell the daemon at once if it has grown."""
+        has_grown = kv_bytes > self.kv_claimed
+        self.kv_claimed = kv_bytes
+        if has_grown:
+            self.send(self.snapshot())
 
     def generated(self, tokens: int) -> None:
         """Add generated tokens to the throughput window."""
