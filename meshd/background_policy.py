@@ -32,6 +32,7 @@ class Activity(Flag):
     COMPUTE = auto()  # A request is using this node's layers.
     STARTUP = auto()  # This node is fetching, loading or verifying layers.
     LOAD = auto()  # An engine is reading its weights and measuring its speed, on which placement depends.
+    MIGRATION = auto()  # A request is moving from a peer's spare into this node's memory.
     PEERS = auto()  # Another node is serving a request or starting layers.
     OWNER = auto()  # The programs of the device's owner need the CPU or the memory.
     BATTERY = auto()  # The device is unplugged.
@@ -81,7 +82,8 @@ class JobRule:
 
 RULES: Final = {
     BackgroundJob.KERNEL_BUILD: JobRule(),
-    BackgroundJob.SPARE_START: JobRule(queue_s=5.0),
+    # A spare's admission check takes about half of the KV memory, which would evict the cache of a migrating request.
+    BackgroundJob.SPARE_START: JobRule(paused_by=Activity.MIGRATION, queue_s=5.0, max_wait_s=60.0),
     BackgroundJob.SPARE_FETCH: JobRule(
         slowed_by=Activity.ROOM | Activity.OWNER, busy_factor=9.0, busy_wait_s=20.0, quiet_s=2.0, queue_s=10.0
     ),

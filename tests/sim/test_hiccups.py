@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 import trio
 
+from meshd.background_policy import Activity, BackgroundJob
 from meshd.links.codec import pack
 from meshd.models.spread.messages import ROUTE, Evict
 from tests.sim.whole.asking import Wish, _request
@@ -101,6 +102,29 @@ def test_an_answer_leaves_a_slow_spare_as_soon_as_the_holder_is_back():
         attempt = await answer_through(script, entry, lambda: script.silence(other, 8.0))
         assert [each["reason"] for each in attempt.wish.final["recoveries"]] == ["silent", "memory"]
         assert attempt.heard_at - attempt.began < 8.0 + 40 * 0.15 + PROMPT_S
+
+    play(scene)
+
+
+def test_a_restarted_node_takes_an_answer_off_the_disk_before_it_prepares_its_spare():
+    async def scene(script):
+        entry, other = await script.build(TWO_HALVES, spares=True, disk_bytes_per_s=300e6)
+        script.room.is_settled = False
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(script.ask, entry, "Hi", 300)
+            await trio.sleep(0.5)
+            script.room.lost(other)
+            await other.kill()
+            await trio.sleep(5.0)
+            await script.restart(other)
+            policy = other.daemon.background.policy
+            with trio.fail_after(30.0):
+                while not (waiting := [turn for turn in policy.turns if turn.job is BackgroundJob.SPARE_START]):
+                    await trio.sleep(0.1)
+            assert Activity.MIGRATION in policy.activity
+            assert waiting[0].started_at is None
+        await trio.sleep(10.0)
+        assert waiting[0].started_at is not None
 
     play(scene)
 

@@ -9,6 +9,7 @@ from typing import Final
 
 import trio
 
+from meshd.background_policy import Activity
 from meshd.chain.copies.messages import CopyOffer
 from meshd.chain.copies.placement import compatible
 from meshd.chain.copies.sender import PIECE_BYTES, CopySender
@@ -83,7 +84,9 @@ class CopyService:
         async with self.serving(peer, stream):
             offer = CopyOffer.read_untrusted(message)
             engine, arith = self.exchanging(peer, offer.layers)
-            await self.standby.serve(engine, peer, arith, offer, stream)
+            is_migration = self._roster.directory.members[peer].running(offer.layers).from_disk
+            with self._served.background.during(Activity.MIGRATION) if is_migration else contextlib.nullcontext():
+                await self.standby.serve(engine, peer, arith, offer, stream)
 
     @contextlib.asynccontextmanager
     async def serving(self, peer: NodeId, stream: Stream) -> AsyncIterator[None]:

@@ -500,3 +500,20 @@ class Sums(RuleBasedStateMachine):
 
 Sums.TestCase.settings = settings(max_examples=80, stateful_step_count=40, deadline=None)
 TestSums = pytest.mark.slow(Sums.TestCase)
+
+
+def test_a_pool_that_grows_ahead_of_a_failover_leaves_space_for_the_copy():
+    node = Node()
+    node.copy("chat", BUDGET // 4)
+    assert node.pool.resizes == 1
+    assert node.pool.standby_bytes >= BUDGET // 4
+
+
+def test_a_growing_copy_returns_the_gaps_in_its_heap_at_intervals(monkeypatch):
+    trims = []
+    monkeypatch.setattr("meshd.system.trim_heap", lambda: trims.append(True))
+    monkeypatch.setattr("meshd.inference.worker.kv.copy_store._TRIM_INTERVAL_BYTES", 2000)
+    node = Node()
+    for _ in range(5):
+        node.copy("chat", 1000)
+    assert len(trims) == 2

@@ -345,6 +345,8 @@ class KvLedger:
         grown_bytes = _POOL_SLACK[1] * (self.total(*CACHED) + _POOL_SLACK[0] * self.total(Use.COPY))
         is_harmless = not self.total(Use.SESSION) and grown_bytes + self.total(Use.COPY) <= self.space_bytes
         if self._pool and (is_harmless or not in_spare_time):
+            if in_spare_time:  # The pool must not grow into the memory that has just been reserved for replication.
+                self._limit_pool(self._pool)
             # A lack of memory can be ignored here, because the session raises Busy again when it starts.
             with suppress(Busy):
                 self._pool.expect(layers, tokens)
