@@ -18,9 +18,12 @@ from typing import Final
 from meshd.chain.routing.overclaim import delivered_share
 from meshd.directory import Directory, Member
 from meshd.models.dtypes import CHUNK_ROWS, WIRE_BYTES, wire_dtype
-from meshd.vocabulary import ModelSpec, NodeId, Route, Stride
+from meshd.vocabulary import MB, ModelSpec, NodeId, Route, Stride
 
-HOP_OVERHEAD_S: Final = 0.002  # Each daemon on a route adds this much overhead to a step.
+HOP_OVERHEAD_S: Final = 0.002  # Each daemon on a route adds this much latency to a step.
+# Under pipelined speculation, a daemon also takes CPU time from its busy worker. For each step and each draft token, that
+# is as long as reading this many bytes of weights. The value fits `BENCH=overhead`, and this unit scales with the device.
+DAEMON_COST_BYTES: Final = 32 * MB
 # On a CPU, an extra token in a decode step typically costs this fraction of a single-token pass.
 CPU_ROW_COST: Final = 0.25
 # A link counts as 10 Mbit/s until it is measured, because overrating a link costs far more than underrating it.

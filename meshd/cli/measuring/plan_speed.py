@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from statistics import median
 from typing import Any, Final
 
-from meshd.chain.routing.cost import HOP_OVERHEAD_S, RouteCost, activation_bytes
+from meshd.chain.routing.cost import DAEMON_COST_BYTES, HOP_OVERHEAD_S, RouteCost, activation_bytes
 from meshd.chain.routing.draft_plan import speculative_token_s
 from meshd.cli.shared.speed import even_splits
 from meshd.models.sizes.experts import read_bytes
@@ -26,9 +26,6 @@ _DRAFT_MODEL_ACCEPTANCE_RATES: Final = {"prose": 0.55, "code": 0.85}
 _DRAFT_HEAD_ACCEPTANCE_RATES: Final = {"prose": 0.7, "code": 0.85}  # These acceptance rates are assumed, not measured.
 # Per byte of weights, a draft model takes this many times as long as the main model, because its layers are small.
 _DRAFT_COST_FACTOR: Final = 1.5
-# In a pipeline, the daemon competes with its worker for the CPU. For each step and each draft token, it takes as long as
-# reading this many bytes of weights. The value fits `BENCH=overhead`, and in this unit it scales with the device.
-_DAEMON_COST_BYTES: Final = 32 * MB
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,7 +147,7 @@ def _speculative_token_us(spec: ModelSpec, route: RouteCost, drafter: PlannedDra
     """Return the time per token if a draft head runs on the last stage, or a draft model on the best one."""
     plain_s = route.pass_s()
     byte_s = route.compute_s / read_bytes(spec, spec.whole)
-    daemon_s = _DAEMON_COST_BYTES * byte_s if len(route.stages_s) > 1 else 0.0
+    daemon_s = DAEMON_COST_BYTES * byte_s if len(route.stages_s) > 1 else 0.0
     guess_s = drafter.size_bytes * byte_s + daemon_s
     route = replace(route, stages_s=tuple(stage_s + daemon_s for stage_s in route.stages_s))
     stages = [-1] if drafter.is_head else range(len(route.stages_s))
