@@ -133,11 +133,12 @@ class Pacer:
             return
         self._baselines_s.append(rtt_s)
         if self._samples:
-            self._resize(*sorted((self._baselines_s[-2], rtt_s)))
+            self._resize()
         self._samples = []
 
-    def _resize(self, low_s: float, high_s: float) -> None:
-        """Adapt the burst size to the last round, given the lower and the higher of the two baselines around it."""
+    def _resize(self) -> None:
+        """Adapt the burst size to the last round, which lies between the two latest baselines."""
+        low_s, high_s = sorted((self._baselines_s[-2], self._baselines_s[-1]))
         # A queue takes time to build, so only the second half of the round counts.
         samples = self._samples[len(self._samples) // 2 :]
         rtts_s = [rtt_s for _, rtt_s in samples]
