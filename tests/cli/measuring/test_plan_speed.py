@@ -110,5 +110,5 @@ def test_costly_daemons_cancel_the_gain_from_speculation_only_in_a_pipeline(plan
     monkeypatch.setattr(plan, "_drafter", lambda *_: plan.PlannedDrafter.of(SPEC, None, splits=False))
     usual = gain()
     assert usual > 1
-    monkeypatch.setattr(plan_speed, "_DAEMON_COST_BYTES", READ_MB * MB)
+    monkeypatch.setattr(plan_speed, "DAEMON_COST_BYTES", READ_MB * MB)
     assert gain() == (1 if is_pipeline else usual)
