@@ -111,7 +111,7 @@ def test_no_pool_is_rebuilt_during_an_answer_or_for_a_piece_that_comes_after_the
     from meshd.inference.llama_engine.kv.pool import INITIAL_CELLS, Pool
 
     layers, make, n = LayerRange(0, 2), llama_stages("llama"), INITIAL_CELLS - 4
-    source, standby = Worker(make(layers)), Worker(make(layers))
+    source, standby = (Worker(stage, stage.memory.kv_bytes) for stage in (make(layers), make(layers)))
     source.step(layers, 0, IDS[:n], prompt=n)
     source.copy_to(standby, layers, layers, n)
     monkeypatch.setattr(Pool, "make_space", lambda *_: pytest.fail("the answer would stall"))
