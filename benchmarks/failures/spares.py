@@ -8,7 +8,7 @@ equal the undisturbed one. A stall is the whole gap between two tokens.
 ``SPARES_ROOMS`` chooses among `ROOMS`, and ``SPARES_PARTS`` (cost,freeze,kill,server) among the parts. ``server`` needs
 ``LLAMA_BIN``. ``guessed`` is a check that runs only when it is named: no test has a spare take over among guesses. Before a kill
 the prompt is read anew. With ``SPARES_CACHED=1`` it may be cached, so a spare that has just started has only 20 tokens' time to
-get its copy.
+get its copy. ``SPARES_MORE_MB`` raises every node's memory limit: with 200, it is what the manual recommends.
 """
 
 import os
@@ -40,6 +40,7 @@ from tests.rooms import until
 DISK_MB_PER_S = int(os.environ.get("SPARES_DISK", "500"))
 PARTS = os.environ.get("SPARES_PARTS", "cost,freeze,kill,server").split(",")
 CACHED = bool(os.environ.get("SPARES_CACHED"))
+MORE_MB = int(os.environ.get("SPARES_MORE_MB", "0"))
 UNTHROTTLED = 100_000
 CONTEXT = 2000
 STRUCK_AT = 20  # tokens
@@ -64,9 +65,13 @@ def dense():
 
 
 ROOMS = {
-    "dense": Setting(dense, nodes=2, capacity_mb=1150, memory_mb=1400, tokens=80),
+    "dense": Setting(dense, nodes=2, capacity_mb=1150, memory_mb=1400 + MORE_MB, tokens=80),
     "experts": Setting(
-        lambda: random_experts(FOLDER, dense(), layers=9), nodes=3, capacity_mb=1850, memory_mb=2100, tokens=250
+        lambda: random_experts(FOLDER, dense(), layers=9),
+        nodes=3,
+        capacity_mb=1850,
+        memory_mb=2100 + MORE_MB,
+        tokens=250,
     ),
 }
 
