@@ -6,6 +6,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import lru_cache
+from operator import attrgetter
 from typing import Final
 
 from meshd.inference.engine import Engine
@@ -24,6 +25,7 @@ _GROWTH_MARGIN_TOKENS: Final = 256  # A conversation can grow by this many token
 # Memory estimates assume a KV cache of this many tokens. A conversation of 2,000 tokens already grows the cache to this
 # size.
 _TYPICAL_TOKENS: Final = 4096
+_KV_USAGE: Final = attrgetter("sessions", "kv_used_bytes", "kv_held_bytes", "kv_total_bytes", "kv_claimed_bytes")
 
 
 class ModelKv:
@@ -96,11 +98,8 @@ class ModelKv:
 
     def _usage(self) -> object:
         """Return the inputs of `_divide` that change without notice."""
-        healths = [(engine, engine.health()) for engine in (self._served.engine, *self._from_disk) if engine]
-        return [
-            (engine, engine.info, each.kv_used_bytes, each.kv_held_bytes, each.kv_total_bytes, each.kv_claimed_bytes)
-            for engine, each in healths
-        ]
+        engines = filter(None, (self._served.engine, *self._from_disk))
+        return [(engine, engine.info, _KV_USAGE(engine.health())) for engine in engines]
 
     def _divide(self) -> None:
         tokens = self._common_tokens([engine.info.layers for engine in self._from_disk])
@@ -154,7 +153,8 @@ class ModelKv:
         spec = self._spec_of(engine)
         state_bytes = states_bytes(spec, info.layers, health.kv_total_bytes)
         used = health.kv_used_bytes, health.kv_held_bytes
-        return KvUse(_cost(spec, info.layers, tokens), *used, info.needed, state_bytes, health.kv_claimed_bytes)
+        is_needed = info.needed or (info.from_disk and health.sessions > 0)
+        return KvUse(_cost(spec, info.layers, tokens), *used, is_needed, state_bytes, health.kv_claimed_bytes)
 
     def _spec_of(self, engine: Engine) -> ModelSpec:
         return self._disk_spec if engine.info.from_disk else self._spec

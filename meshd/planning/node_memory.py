@@ -180,8 +180,8 @@ class KvUse:
     """One engine's use of KV cache memory.
 
     ``cost`` is the relative size of one conversation in this engine. ``used_bytes`` were granted to its sessions, and
-    ``held_bytes`` also includes its caches. ``needed`` is true for a disk-backed engine that is not on standby.
-    ``state_bytes`` is the recurrent state, which is allocated as soon as the engine wakes.
+    ``held_bytes`` also includes its caches. ``needed`` is true for a disk-backed engine that is not on standby, or
+    that has a session. ``state_bytes`` is the recurrent state, which is allocated as soon as the engine wakes.
     """
 
     cost: int

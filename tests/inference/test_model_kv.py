@@ -219,3 +219,18 @@ async def test_a_spare_gets_memory_for_the_states_that_resident_layers_count_as_
     memory.resize(KV_BYTES)
     states_bytes = PLANNED_STATES * len(BACK) * 10 * MB
     assert memory.kv_bytes_from_disk(BACK) >= states_bytes + kv_bytes_for(gguf, BACK, 4096)
+
+
+@virtual
+async def test_a_spare_gets_its_share_for_a_session_that_still_waits_for_memory(monkeypatch):
+    own = HashEngine(SPEC, BACK)
+    spare = HashEngine(SPEC, FRONT, disk_bytes_per_s=400 * MB)
+    waiting = replace(spare.health(), sessions=1)
+    monkeypatch.setattr(spare, "health", lambda: waiting)
+    memory = ModelKv(SPEC, ServedModel(LocalModel(SPEC), engine=own))
+    memory.resize(kv_bytes_for(SPEC, BACK, 2000))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(memory.share_with, spare)
+        await trio.sleep(2 * REBALANCE_INTERVAL_S)
+        assert own.info.kv_tokens == pytest.approx(1000, abs=1)
+        nursery.cancel_scope.cancel()

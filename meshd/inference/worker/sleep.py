@@ -21,16 +21,16 @@ from typing import Final, Protocol
 from msgspec import structs
 
 from meshd import system
-from meshd.errors import NeedRows, RangeNotHeld
-from meshd.inference.engine import BeginCopy, Export, ExportSnapshot, MarkCopy, StorePiece
+from meshd.errors import BadFrame, NeedRows, RangeNotHeld
+from meshd.inference.engine import BeginCopy, Export, ExportSnapshot, MarkCopy, Opening, Restore, Run, StorePiece
 from meshd.inference.worker.calls import messages
-from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, to_error_reply
+from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, pick, to_error_reply
 from meshd.inference.worker.copying_stage import Bytes, StateFormat, StateRows
 from meshd.inference.worker.kv.copy_store import CopyStore, StandingCopy
 from meshd.inference.worker.kv.ledger import COPIES, KvLedger
 from meshd.links.interface import Message
 from meshd.models.formats.manifest import read_manifest
-from meshd.models.sizes.kv_budget import tokens_held
+from meshd.models.sizes.kv_budget import kv_bytes_for, tokens_held
 from meshd.vocabulary import F16, MB, Q8, LayerRange, SessionId
 
 # The check for NaN reads one float16 value every this many bytes, depending on the KV type. In q8, only the scale of
@@ -47,6 +47,11 @@ _MAX_SAVED_KV_BYTES: Final = 256 * MB
 _POLL_S: Final = 0.25
 # These calls read a running session. A sleeping worker has none, so it rejects them without waking.
 _NEEDS_A_SESSION: Final = (Export.KIND, ExportSnapshot.KIND, messages.ReadBoundary.KIND)
+_MEMORY_LIMITS: Final = (messages.ResizeKv.KIND, messages.LimitCaches.KIND)
+# A worker wakes once this fraction of the KV memory that it needs is free. The rest allows for the rounding of limits.
+_MIN_FREE_FRACTION: Final = 0.75
+# It waits at most this long, because the in-memory engine cannot free the memory of its running sessions.
+MEMORY_TIMEOUT_S: Final = 10.0
 
 
 def _modified_ns(path: str) -> int | None:
@@ -166,6 +171,7 @@ class Sleeper:
             for number, arrival in enumerate(arrivals):
                 self._settle(ledger)
                 if isinstance(arrival, WorkerCall) and not self._answer(arrival, link, store):
+                    later = self._wait_for_memory(arrival.message, arrivals[number + 1 :], link, vitals, store)
                     self.kept.copies = store.standing
                     # Drop the old store's references now. It is part of a reference cycle, which would keep the KV data
                     # alive until the next garbage collection.
@@ -173,12 +179,48 @@ class Sleeper:
                     # Return free heap memory to the OS. Growing the KV buffers has left gaps of about a quarter of
                     # their size.
                     system.trim_heap()
-                    return arrivals[number:]
+                    return [arrival, *later]
             self._settle(ledger)
             # If replicated KV was evicted, return its memory to the OS, because the node's in-memory engine may now
             # allocate it.
             if ledger.total(*COPIES) < vitals.kv_held:
                 system.trim_heap()
+
+    def _wait_for_memory(
+        self, message: Message, later: list[WorkerCall | Withdrawn], link: WorkerLink, vitals: Vitals, store: CopyStore
+    ) -> list[WorkerCall | Withdrawn]:
+        """Wait until the in-memory engine has freed the KV memory for ``message``, and return the arrivals after it.
+
+        That engine's pool may fill the whole budget. Waking beside it would then exceed the node's memory.
+        """
+        kept = self.kept
+        tokens = min(self._spec.context, self._tokens_for(message, store))
+        needed_bytes = kv_bytes_for(self._spec, self.config.layers, tokens) if tokens else 0
+        deadline = time.monotonic() + MEMORY_TIMEOUT_S
+        while kept.space_bytes - kept.occupied_bytes < _MIN_FREE_FRACTION * min(needed_bytes, kept.kv_bytes):
+            if time.monotonic() >= deadline:
+                sys.stderr.write(f"layers {self.config.layers} start from disk although their KV memory is in use\n")
+                break
+            vitals.tick += 1
+            vitals.sessions = 1  # Reporting the waiting session makes the daemon shrink the other engine's budget.
+            later = later + link.take(_POLL_S)
+            for call in pick(later, lambda each: each.kind in _MEMORY_LIMITS):
+                self._answer(call, link, store)
+        return later
+
+    def _tokens_for(self, message: Message, store: CopyStore) -> int:
+        """Return the length of the session that ``message`` wakes the worker for, or 0 if it needs no new memory."""
+        with contextlib.suppress(BadFrame):  # The worker's loop rejects a malformed call.
+            match message.kind:
+                case Opening.KIND:
+                    return len(Opening.read_untrusted(message).ids) // 4
+                case Run.KIND:
+                    return Run.read_untrusted(message).prompt_len
+                case Restore.KIND:
+                    return Restore.read_untrusted(message).end
+                case messages.StandBy.KIND if not store.copies:
+                    return self._spec.context
+        return 0
 
     def _settle(self, ledger: KvLedger) -> None:
         ledger.now = time.perf_counter()
