@@ -13,7 +13,7 @@ from meshd.inference.engine import BeginCopy, StorePiece
 from meshd.inference.prefix import Prefix, prompt_prefix
 from meshd.inference.schedule import Schedule
 from meshd.inference.worker.kv.copy_store import CopyStore
-from meshd.inference.worker.kv.ledger import CACHED, COPIES, LIVE_CHAT_TTL_S, LIVE_CHATS, KvLedger, Use
+from meshd.inference.worker.kv.ledger import CACHED, COPIES, LIVE_CHAT_TTL_S, LIVE_CHATS, Account, KvLedger, Use
 from meshd.inference.worker.kv.sessions import Sessions
 from meshd.planning.node_memory import CopyReserve
 from meshd.vocabulary import LayerRange
@@ -517,3 +517,40 @@ def test_a_growing_copy_returns_the_gaps_in_its_heap_at_intervals(monkeypatch):
     for _ in range(5):
         node.copy("chat", 1000)
     assert len(trims) == 2
+
+
+def booked(node, use, size_bytes):
+    node.ledger.book(Account(use, lambda *_: None), size_bytes)
+    node.ledger.settle()
+
+
+def test_sessions_that_share_their_cells_take_a_spares_memory_only_when_the_pool_grows():
+    node = Node()
+    node.ledger.reserve = CopyReserve(BUDGET // 10, 1.0)
+    node.begin(0, BUDGET // 3)
+    booked(node, Use.SESSION, BUDGET // 3)
+    assert node.ledger.claimed_bytes == node.pool.pool_bytes < 0.6 * BUDGET
+    node.pool.fill()
+    assert node.ledger.claimed_bytes > 0.8 * BUDGET
+
+
+def test_what_a_reduced_budget_evicts_is_not_reserved_afterwards():
+    node = Node()
+    node.ledger.reserve = CopyReserve(BUDGET // 10, 1.0)
+    node.begin(0, BUDGET // 3)
+    node.ledger.budget_bytes = BUDGET // 2
+    booked(node, Use.CACHED, BUDGET // 3)
+    node.ledger.budget_bytes = BUDGET
+    node.end(0)
+    node.ledger.settle()
+    assert node.ledger.space_bytes <= BUDGET - node.ledger.reserve.beside(BUDGET // 3)
+
+
+def test_a_restored_cache_gives_way_to_a_spare_that_starts_during_its_session():
+    node = Node()
+    node.begin(0, BUDGET // 3)
+    booked(node, Use.RESTORED_COPY, BUDGET // 3)
+    assert node.ledger.total(Use.RESTORED_COPY)
+    node.ledger.reserve = CopyReserve(BUDGET // 10, 1.0)
+    node.ledger.settle()
+    assert not node.ledger.total(Use.RESTORED_COPY)

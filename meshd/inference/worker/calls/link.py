@@ -271,11 +271,9 @@ class Vitals:
         self.computed_s, self._busy_since = self._clock() - (self._busy_since or 0.0), None
 
     def claim(self, kv_bytes: int) -> None:
-        """Record the KV memory that spares must not use, and tell the daemon at once if it has grown."""
-        has_grown = kv_bytes > self.kv_claimed
+        """Record the KV memory that spares must not use, and tell the daemon at once."""
         self.kv_claimed = kv_bytes
-        if has_grown:
-            self.send(self.snapshot())
+        self.send(self.snapshot())
 
     def generated(self, tokens: int) -> None:
         """Add generated tokens to the throughput window."""

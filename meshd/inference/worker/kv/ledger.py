@@ -205,8 +205,10 @@ class KvLedger:
     @property
     def claimed_bytes(self) -> int:
         """The bytes reserved for this worker, which the node's spares (engines that run from disk) must not use."""
-        if self._pool_limit:
-            return self._pool_limit.claimed_bytes
+        if limit := self._pool_limit:
+            # Sessions with a common prefix are each charged in full, so the pool may never grow to its limit.
+            # Replication gives way only when it does.
+            return min(limit.claimed_bytes, self.held_bytes) if limit.prevents_replication else limit.claimed_bytes
         return min(self.held_bytes, int(MIN_POOL_GROWTH * self.kept_bytes))
 
     @property
@@ -445,6 +447,10 @@ class KvLedger:
         This touches no state inside the pool, so it is safe to call while the pool grows.
         """
         self._evict(lambda: -self._bytes_left_after_pool(), self._order(*COPIES), EvictionCause.SESSION)
+        # The pool's limit does not fall during a session, so it does not cover a spare that starts after a restore.
+        most_bytes = self.budget_bytes - self.reserve.beside(self.total(Use.SESSION))
+        if self.total(Use.RESTORED_COPY) and not self.borrows:
+            self._evict(lambda: self.held_bytes - most_bytes, self._order(Use.RESTORED_COPY), EvictionCause.COPY)
 
     def _fit_checkpoints(self) -> None:
         """Evict cached data until the sliding-window checkpoints fit.

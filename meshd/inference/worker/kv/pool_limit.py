@@ -84,11 +84,13 @@ class PoolLimit:
     """Tracks the size limit of a KV pool (``limit_bytes``). Each peak in demand is remembered for ``hold_s``.
 
     ``claimed_bytes`` is the memory that the pool will not release or may soon need, and which spares must not use.
+    ``prevents_replication`` is set if a full pool would leave too little to replicate the longest recent session.
     """
 
     def __init__(self, budget_bytes: int, hold_s: float) -> None:
         self.limit_bytes = budget_bytes
         self.claimed_bytes = 0
+        self.prevents_replication = False
         self._kept = _Peak(hold_s)
         self._all_sessions = _Peak(hold_s)
         self._largest_session = _Peak(hold_s)
@@ -99,7 +101,8 @@ class PoolLimit:
 
     def update(self, demand: PoolDemand, now: float, *, may_fall: bool) -> None:
         """Update the KV pool's limit if ``demand`` has changed enough to justify a resize."""
-        self._kept.observe(demand.kept_bytes, now)
+        # Anything above the budget is about to be evicted, for example after a failover has reduced the budget.
+        self._kept.observe(min(demand.kept_bytes, demand.budget_bytes), now)
         if demand.session_sizes:
             self._all_sessions.observe(sum(demand.session_sizes), now)
             self._largest_session.observe(max(demand.session_sizes), now)
@@ -111,8 +114,8 @@ class PoolLimit:
         # replication keeps its headroom and no recent session was too long to replicate, since shorter ones may follow
         # such a session.
         ceiling_bytes = (kept_bytes + most_bytes) // 2
-        was_too_long = bool(demand.reserve.ratio) and self._largest_session.value > copied_bytes
-        if not was_too_long:
+        self.prevents_replication = bool(demand.reserve.ratio) and self._largest_session.value > copied_bytes
+        if not self.prevents_replication:
             ceiling_bytes = max(ceiling_bytes, demand.capacity_after_replication(_COPY_HEADROOM * copied_bytes))
         ceiling_bytes = min(ceiling_bytes, demand.budget_bytes)
         floor_bytes = min(_CHAT_HEADROOM * kept_bytes, ceiling_bytes)
