@@ -116,15 +116,16 @@ def test_a_restarted_node_takes_an_answer_off_the_disk_before_it_prepares_its_sp
             script.room.lost(other)
             await other.kill()
             await trio.sleep(5.0)
-            await script.restart(other)
-            policy = other.daemon.background.policy
+            nursery.start_soon(script.restart, other)
+            await trio.sleep(1.0)
+            background = other.daemon.background
             with trio.fail_after(30.0):
-                while not (waiting := [turn for turn in policy.turns if turn.job is BackgroundJob.SPARE_START]):
-                    await trio.sleep(0.1)
-            assert Activity.MIGRATION in policy.activity
-            assert waiting[0].started_at is None
-        await trio.sleep(10.0)
-        assert waiting[0].started_at is not None
+                while Activity.MIGRATION not in background.policy.activity:
+                    await trio.sleep(0.01)
+                async with background.turn(BackgroundJob.SPARE_START):
+                    assert Activity.MIGRATION not in background.policy.activity
+                    assert Activity.COMPUTE in background.policy.activity
+            assert Activity.REQUEST in entry.daemon.background.policy.activity
 
     play(scene)
 

@@ -62,6 +62,7 @@ class CopyService:
             roster, links, served=served, hops=chain.hops, settings=settings, counters=self.counters
         )
         self._spare_stepped = trio.Event()
+        self._migrations: dict[Stream, CopyOffer] = {}  # These sessions are moving here from a peer's spare.
         self.standby = Standby(settings, self.counters, reclaim)
         if served.copies:
             chain.steps.subscribe(self.sender.stepped)
@@ -84,9 +85,17 @@ class CopyService:
         async with self.serving(peer, stream):
             offer = CopyOffer.read_untrusted(message)
             engine, arith = self.exchanging(peer, offer.layers)
-            is_migration = self._roster.directory.members[peer].running(offer.layers).from_disk
-            with self._served.background.during(Activity.MIGRATION) if is_migration else contextlib.nullcontext():
+            if self._roster.directory.members[peer].running(offer.layers).from_disk:
+                self._migrations[stream] = offer
+                self._served.background.report(stream, Activity.MIGRATION)
+            try:
                 await self.standby.serve(engine, peer, arith, offer, stream)
+            finally:
+                self._end_migration(stream)
+
+    def _end_migration(self, stream: Stream) -> None:
+        if self._migrations.pop(stream, None):
+            self._served.background.report(stream, Activity.NONE)
 
     @contextlib.asynccontextmanager
     async def serving(self, peer: NodeId, stream: Stream) -> AsyncIterator[None]:
@@ -161,7 +170,11 @@ class CopyService:
             await self._copy_across(list(self._served.spares.values()), self._served.engine)
             await trio.sleep(self.settings.lag_s)
 
-    def _note_step(self, run: Run, _ran: Ran | MeshdError) -> None:
+    def _note_step(self, run: Run, ran: Ran | MeshdError) -> None:
+        # A migration ends with its first step on this node. Its stream stays open until the request ends.
+        for stream, offer in list(self._migrations.items()):
+            if isinstance(ran, Ran) and offer.session == run.session and offer.layers.overlaps(run.layers):
+                self._end_migration(stream)
         if self._served.spares and (hop := self._hops.hop(run.session, run.layers)) and hop.stage.from_disk:
             self._spare_stepped.set()
 
