@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from operator import attrgetter
 from typing import Final
 
+import trio
+
 from meshd.inference.engine import Engine
 from meshd.inference.engines import disk_working_bytes
 from meshd.inference.served import ServedModel
+from meshd.inference.supervisor import Loader
 from meshd.models.sizes.experts import missed_share
 from meshd.models.sizes.kv_budget import RecurrentSpec, kv_bytes_for, kv_type_of, states_bytes, with_kv_type
 from meshd.planning.node_memory import MIN_POOL_GROWTH, RESERVED_ROWS, WORKING_ROWS, KvGrant, KvUse, divide_kv
@@ -25,6 +29,9 @@ _GROWTH_MARGIN_TOKENS: Final = 256  # A conversation can grow by this many token
 # Memory estimates assume a KV cache of this many tokens. A conversation of 2,000 tokens already grows the cache to this
 # size.
 _TYPICAL_TOKENS: Final = 4096
+# While a spare loads and is verified, it takes this multiple of its working memory (up to 1.85 was measured).
+_STARTUP_MEMORY_FACTOR: Final = 2
+_ASLEEP_AFTER_S: Final = 5.0  # A new spare has gone to sleep, and freed that memory, this long after its start.
 _KV_USAGE: Final = attrgetter("sessions", "kv_used_bytes", "kv_held_bytes", "kv_total_bytes", "kv_claimed_bytes")
 
 
@@ -44,6 +51,8 @@ class ModelKv:
         self._kv_bytes = 0
         self._from_disk: list[Engine] = []
         self._granted: dict[Engine, KvGrant] = {}
+        self._starting = 0  # This many spares are being loaded or verified.
+        self._asleep_at = -math.inf
         self._longest = lru_cache(maxsize=1)(self._find_longest)
 
     def resize(self, kv_bytes: int) -> None:
@@ -82,6 +91,23 @@ class ModelKv:
         kept_bytes = self.kv_bytes_from_disk(layers) - _cost(self._disk_spec, layers, _TYPICAL_TOKENS) - pass_bytes
         return missed_share(self._spec, layers, max(0, kept_bytes))
 
+    def making_space(self, load: Loader) -> Loader:
+        """Wrap a loader of spares, so that the spares that are serving evict cached weights while a new one starts."""
+
+        async def load_spare(layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
+            self._starting += 1
+            try:
+                return await load(layers, generation, progress)
+            finally:
+                self._starting -= 1
+                self._asleep_at = trio.current_time() + _ASLEEP_AFTER_S
+
+        return load_spare
+
+    def _startup_bytes(self) -> int:
+        starting = self._starting + (trio.current_time() < self._asleep_at)
+        return starting * _STARTUP_MEMORY_FACTOR * disk_working_bytes(self._spec)
+
     async def share_with(self, engine: Engine) -> None:
         """Keep rebalancing the KV budget with ``engine``, which runs from disk, until that engine stops."""
         self._from_disk.append(engine)
@@ -99,12 +125,16 @@ class ModelKv:
     def _usage(self) -> object:
         """Return the inputs of `_divide` that change without notice."""
         engines = filter(None, (self._served.engine, *self._from_disk))
-        return [(engine, engine.info, _KV_USAGE(engine.health())) for engine in engines]
+        return self._startup_bytes(), [(engine, engine.info, _KV_USAGE(engine.health())) for engine in engines]
 
     def _divide(self) -> None:
         tokens = self._common_tokens([engine.info.layers for engine in self._from_disk])
         own_grant, grants = self._grants([self._use(engine, tokens) for engine in self._from_disk], tokens)
         granted = dict(zip(self._from_disk, grants, strict=True))
+        for engine, grant in granted.items():
+            if engine in self._served.spares.values() and engine.health().kv_used_bytes:
+                occupied_bytes = min(grant.space_bytes or 0, grant.occupied_bytes + self._startup_bytes())
+                granted[engine] = replace(grant, occupied_bytes=occupied_bytes)
         if (own := self._served.engine) is not None:
             granted = {own: own_grant, **granted}
             # The next rebalancing would be too late, because a pool grows in a fraction of a second.

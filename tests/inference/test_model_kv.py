@@ -234,3 +234,21 @@ async def test_a_spare_gets_its_share_for_a_session_that_still_waits_for_memory(
         await trio.sleep(2 * REBALANCE_INTERVAL_S)
         assert own.info.kv_tokens == pytest.approx(1000, abs=1)
         nursery.cancel_scope.cancel()
+
+
+@virtual
+async def test_a_serving_spare_frees_memory_until_a_new_one_has_gone_to_sleep(monkeypatch):
+    monkeypatch.setattr("meshd.inference.model_kv.disk_working_bytes", lambda _spec: WORKING_BYTES)
+    spare = HashEngine(SPEC, FRONT, disk_bytes_per_s=400 * MB)
+    served = ServedModel(LocalModel(SPEC), engine=HashEngine(SPEC, BACK))
+    served.spares = {FRONT: spare}
+    memory = ModelKv(SPEC, served)
+    memory.resize(KV_BYTES)
+    await compute(spare, run("s", FRONT, 10))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(memory.share_with, spare)
+        nursery.start_soon(memory.making_space(lambda *_: trio.sleep(3.0)), BACK, 2, None)
+        for wait_s, occupied_bytes in ((2.0, 2 * WORKING_BYTES), (3.0, 2 * WORKING_BYTES), (4.0, 0)):
+            await trio.sleep(wait_s)
+            assert spare.worker.loop.kept.occupied_bytes == occupied_bytes
+        nursery.cancel_scope.cancel()

@@ -309,7 +309,7 @@ class ServingService:
             local=served,
             served=self.served,
             store=self._spare_store,
-            load=self._admission.proving(stage_loader(self.placement).from_disk),
+            load=replica.kv.making_space(self._admission.proving(stage_loader(self.placement).from_disk)),
             takes_part=lambda: replica.assigned is not None or bool(self.served.stage.reason),
         )
         nursery.start_soon(spares.run)
