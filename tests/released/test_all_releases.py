@@ -9,6 +9,7 @@ from tests.released.checkout import (
     FOURTH_RELEASE,
     RELEASED,
     SECOND_RELEASE,
+    SEVENTH_RELEASE,
     SIXTH_RELEASE,
     THIRD_RELEASE,
     code_from,
@@ -22,9 +23,10 @@ OLDER = {
     "first": (RELEASED, "0..10"),
     "second": (SECOND_RELEASE, "10..20"),
     "third": (THIRD_RELEASE, "20..25"),
-    "fourth": (FOURTH_RELEASE, "25..28"),
-    "fifth": (FIFTH_RELEASE, "28..29"),
-    "sixth": (SIXTH_RELEASE, "29..30"),
+    "fourth": (FOURTH_RELEASE, "25..27"),
+    "fifth": (FIFTH_RELEASE, "27..28"),
+    "sixth": (SIXTH_RELEASE, "28..29"),
+    "seventh": (SEVENTH_RELEASE, "29..30"),
 }
 
 

@@ -9,7 +9,7 @@ from meshd.cli.shared.reports import first_hive
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
 from tests.models.storage.leftovers import small_disk
 from tests.models.tiny_gguf import tiny_gguf
-from tests.released.checkout import FIFTH_RELEASE, FOURTH_RELEASE, SIXTH_RELEASE, code_from
+from tests.released.checkout import FIFTH_RELEASE, FOURTH_RELEASE, SEVENTH_RELEASE, SIXTH_RELEASE, code_from
 from tests.released.public_surface import surface
 from tests.rooms import PATIENCE_S, ended, meshd, noise, streamed, tried, until
 
@@ -19,7 +19,7 @@ QUESTION = {"prompt": None, "tokens": list(range(10, 90)), "max_tokens": 200, "d
 
 
 # Stored spares are opened here, so this runs whichever releases are chosen.
-@pytest.mark.parametrize("commit", [FOURTH_RELEASE, FIFTH_RELEASE, SIXTH_RELEASE])
+@pytest.mark.parametrize("commit", [FOURTH_RELEASE, FIFTH_RELEASE, SIXTH_RELEASE, SEVENTH_RELEASE])
 def test_each_version_is_the_others_spare_and_ours_takes_up_what_the_release_has_stored(tmp_path, code_of, commit):
     released = code_of(commit)
     save(tmp_path / "key", KeyRing((MeshKey.generate(),)))

@@ -1,4 +1,4 @@
-"""Nodes of the third, fifth and sixth releases run beside ours, and are upgraded in place with the state that they wrote."""
+"""Nodes of the third release and later ones run beside ours, and are upgraded in place with the state that they wrote."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -10,14 +10,14 @@ from meshd.cli.local_room import LocalRoom
 from meshd.inference.hash_engine import reference
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
 from tests.models.tiny_gguf import tiny_gguf
-from tests.released.checkout import FIFTH_RELEASE, SIXTH_RELEASE, THIRD_RELEASE, code_from, room_with, rooms_with
+from tests.released.checkout import RELEASES, THIRD_RELEASE, code_from, room_with, rooms_with
 from tests.released.public_surface import answer, listed, surface
 from tests.rooms import FLAGS, MODEL, PATIENCE_S, PROMPT, ended, expected, meshd, noise, streamed, tried, until
 
 pytestmark = pytest.mark.daemon
 
 
-@pytest.mark.parametrize("commit", rooms_with(THIRD_RELEASE, FIFTH_RELEASE, SIXTH_RELEASE))
+@pytest.mark.parametrize("commit", rooms_with(THIRD_RELEASE, *RELEASES[4:]))
 def test_an_upgrade_under_streams_loses_no_request_and_keeps_the_list(code_of, commit):
     released = code_of(commit)
     save(released / "key", KeyRing((MeshKey.generate(),)))
