@@ -23,6 +23,11 @@ _OUT_OF_MEMORY: Final = re.compile(
     r"|resource allocation failed|BLAS_STATUS_ALLOC_FAILED",  # cuBLAS and hipBLAS use this wording.
     re.IGNORECASE,
 )
+_DEVICE_LOST: Final = re.compile(
+    r"device.?lost"  # Vulkan and SYCL use this wording.
+    r"|launch timed out|GPU (hang|timeout)",  # CUDA, ROCm and Metal use these.
+    re.IGNORECASE,
+)
 
 
 def gpus_in(output: str) -> list[Gpu]:
@@ -38,6 +43,11 @@ def is_out_of_memory(reason: str) -> bool:
     lack of system RAM.
     """
     return _OUT_OF_MEMORY.search(reason) is not None
+
+
+def is_device_lost(reason: str) -> bool:
+    """Whether an error message says that a driver has reset its GPU, as it does when one kernel runs for too long."""
+    return _DEVICE_LOST.search(reason) is not None
 
 
 def cause_in(output: str, status: int) -> str:

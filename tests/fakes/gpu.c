@@ -20,7 +20,7 @@ typedef struct { DeviceCalls calls; Registry *registry; struct Gpu *gpu; } Devic
 typedef struct { void *name, *allocate, *unused, *alignment, *unused2[3], *is_host; } BufferTypeCalls;
 typedef struct { BufferTypeCalls calls; Device *device; struct Gpu *gpu; } BufferType;
 typedef struct Buffer Buffer;
-typedef struct { int type; Buffer *buffer; int64_t shape[4]; size_t strides[4]; } Tensor;
+typedef struct { int type; Buffer *buffer; int64_t shape[4]; size_t strides[4]; int op, parameters[16], flags; void *sources[2]; } Tensor;
 typedef struct {
     void (*free)(Buffer *), *unused[3];
     void (*set)(Buffer *, Tensor *, const void *, size_t, size_t), (*get)(Buffer *, Tensor *, void *, size_t, size_t);
@@ -46,7 +46,7 @@ void ggml_backend_free(void *), ggml_abort(const char *, int, const char *, ...)
 enum { PROCESSOR, DEDICATED, BUILT_IN, FAILED = -1, F32 = 0, MOST = 8, ERROR = 4, BORROWING_ROWS = 32, MAPS = 2 };
 
 // As `Counts` in gpu.py. A split is one call to compute.
-typedef struct { int64_t to_gpu, from_gpu, splits, used, peak, taken_by_others, nodes, from_pinned; } Counts;
+typedef struct { int64_t to_gpu, from_gpu, splits, used, peak, taken_by_others, nodes, from_pinned, most_pairs, watchdog_pairs; } Counts;
 
 typedef struct Gpu {
     char name[16], kind[16], fault[16], only[16], trigger[512];
@@ -180,6 +180,22 @@ static void abort_for_memory(void) {
     ggml_abort("/build/ggml/src/stand-in.c", 99, "CUDA error");
 }
 
+// Linux resets an AMD GPU whose job takes 2 s. Attention is one job, whose time grows with its queries times its keys.
+// Vulkan then throws an exception that nothing catches.
+static void watch_attention(Counts *counts, void *graph) {
+    for (int i = 0; i < ggml_graph_n_nodes(graph); i++) {
+        Tensor *node = ggml_graph_node(graph, i), *queries = node->sources[0], *keys = node->sources[1];
+        if (strcmp(ggml_op_desc(node), "FLASH_ATTN_EXT")) continue;
+        int64_t pairs = queries->shape[1] * keys->shape[1];
+        if (pairs > counts->most_pairs) counts->most_pairs = pairs;
+        if (counts->watchdog_pairs && pairs > counts->watchdog_pairs) {
+            fputs("terminate called after throwing an instance of 'vk::DeviceLostError'\n", stderr);
+            fputs("  what():  vk::Queue::submit: ErrorDeviceLost\n", stderr);
+            abort();
+        }
+    }
+}
+
 static int compute(Backend *backend, void *graph) {
     Gpu *gpu = backend->device->gpu;
     if (backend->broken) {
@@ -195,6 +211,7 @@ static int compute(Backend *backend, void *graph) {
         ggml_abort("/build/ggml/src/stand-in.c", 88, "GPU error");
     }
     if (is_model && has(gpu, "overflows") && left(gpu, gpu->mb) < (size_t)gpu->mb << 19) abort_for_memory();
+    watch_attention(gpu->counts, graph);
     gpu->counts->splits++;
     gpu->counts->nodes += ggml_graph_n_nodes(graph);
     if (affected && has(gpu, "complains")) {

@@ -22,13 +22,17 @@ FAST = -1
 
 class Counts(ctypes.Structure):
     """What a GPU has done, in a file that all processes share: bytes that crossed (also ``from_pinned`` memory), graph splits and
-    their nodes, and the bytes of its memory that the latest process uses.
+    their nodes, and the bytes of its memory that the latest process uses. ``most_pairs`` is the largest attention
+    so far, in queries times keys.
 
-    A test may change them, and set what other programs have taken."""
+    A test may change them, and set what other programs have taken. An attention beyond ``watchdog_pairs`` loses the device."""
 
     _fields_ = [
         (name, ctypes.c_int64)
-        for name in ("to_gpu", "from_gpu", "splits", "used", "peak", "taken_by_others", "nodes", "from_pinned")
+        for name in (
+            *("to_gpu", "from_gpu", "splits", "used", "peak", "taken_by_others", "nodes", "from_pinned"),
+            *("most_pairs", "watchdog_pairs"),
+        )
     ]
 
     @classmethod
@@ -76,14 +80,14 @@ class StandIn:
         return f"{sizes} {kind} {self.delay_ms * 1000} {self.fault} {only} {self.trigger or '-'};{self.counts or '-'};"
 
 
-def build(folder):
+def build(folder, *flags):
     """Compile the backend for the llama.cpp of the tests, and return its file. It has the name of Vulkan's in an archive."""
     if not shutil.which(COMPILER):
         pytest.skip("the stand-in GPU needs a C compiler (cc)")
     backend = folder / "libggml-vulkan.so"
     libraries = [library_file(library_folder(), name) for name in ("ggml-base", "ggml")]
     source = Path(__file__).with_suffix(".c")
-    subprocess.run([COMPILER, "-shared", "-fPIC", "-o", backend, source, *libraries], check=True)
+    subprocess.run([COMPILER, "-shared", "-fPIC", "-o", backend, source, *libraries, *flags], check=True)
     return backend
 
 

@@ -1,4 +1,4 @@
-"""Retries layers that fail on a GPU, either with less GPU memory or on the other devices.
+"""Retries layers that fail on a GPU, with less GPU memory, with smaller batches or on the other devices.
 
 A GPU counts as failed if a load or a self-check fails on it, or if its engine dies twice in a short time. A single
 crash is tolerated, because after system sleep a driver often works again in a new process. The GPU is tried again when
@@ -6,7 +6,7 @@ the node or the model restarts.
 
 An error does not identify which of several GPUs failed. GPUs are therefore excluded starting from the last, and if the
 first fails on its own, the others are tried again without it. An engine that runs out of GPU memory is retried a few
-times with a lower limit.
+times with a lower limit, and one whose GPU the driver has reset is retried with smaller batches.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import trio
 from meshd.errors import DoesNotFit, EngineFailed, UsageError
 from meshd.hosting.replica.placement import Placement
 from meshd.inference.engine import Engine
-from meshd.inference.gpu_trial import is_out_of_memory
+from meshd.inference.gpu_trial import is_device_lost, is_out_of_memory
 from meshd.inference.supervisor import Loader
 from meshd.models.sizes.offload import OOM_BACKOFF_FACTOR, GpuLimit
 from meshd.vocabulary import LayerRange
@@ -30,6 +30,7 @@ from meshd.vocabulary import LayerRange
 # A GPU is no longer used if its engine crashes or hangs twice within this time.
 REPEATED_FAILURE_WINDOW_S: Final = 600.0
 MAX_OOM_RETRIES: Final = 4
+_MAX_RESET_RETRIES: Final = 2
 _LOG: Final = logging.getLogger("meshd")
 
 
@@ -75,7 +76,8 @@ class GpuFallback:
         if self._reduce_gpu_limits(reason):
             return
         now = trio.current_time()
-        if self._placement.gpu and now - self._lost_at < REPEATED_FAILURE_WINDOW_S:
+        is_repeated = self._placement.gpu and now - self._lost_at < REPEATED_FAILURE_WINDOW_S
+        if not self._reduce_batches(reason) and is_repeated:
             self._repeated_loss = reason
         self._lost_at = now
 
@@ -106,14 +108,27 @@ class GpuFallback:
         self._oom_retries += 1
         occupied_mb = self._occupied_mb()
         gpus = tuple(
-            GpuLimit(gpu.name, int(OOM_BACKOFF_FACTOR * occupied_mb.get(gpu.name, gpu.size_mb))) for gpu in before.gpus
+            replace(gpu, size_mb=int(OOM_BACKOFF_FACTOR * occupied_mb.get(gpu.name, gpu.size_mb)))
+            for gpu in before.gpus
         )
         sizes = ", ".join(f"{gpu.size_mb} MB of {gpu.name}" for gpu in gpus)
-        warning = f"the engine takes at most {sizes}, because the GPU ran out of memory: {reason}"
-        _LOG.warning("%s", warning)
-        self._placement = replace(before, gpus=gpus, warning=warning)
-        self._on_move(self._placement)
+        self._limit(gpus, f"the engine takes at most {sizes}, because the GPU ran out of memory: {reason}")
         return True
+
+    def _reduce_batches(self, reason: str) -> bool:
+        """Give the next engine smaller batches if the driver has reset a GPU, and return whether it gets them."""
+        before = self._placement
+        can_shrink = not before.is_undivided and any(gpu.resets < _MAX_RESET_RETRIES for gpu in before.gpus)
+        if not (can_shrink and is_device_lost(reason)):
+            return False
+        gpus = tuple(replace(gpu, resets=gpu.resets + 1) for gpu in before.gpus)
+        self._limit(gpus, f"prefill uses smaller batches on {before.gpu}, because the driver reset the GPU: {reason}")
+        return True
+
+    def _limit(self, gpus: tuple[GpuLimit, ...], warning: str) -> None:
+        _LOG.warning("%s", warning)
+        self._placement = replace(self._placement, gpus=gpus, warning=warning)
+        self._on_move(self._placement)
 
     async def _leave_gpu(self, fault: str) -> None:
         """Move the layers from a GPU that has failed to the other devices.

@@ -67,6 +67,7 @@ class Placement:
     - ``offer`` is the available memory from which an automatic capacity was derived.
     - ``mb_per_s`` maps each benchmarked device's name to its bandwidth for reading weights.
     - ``cores`` is the fastest thread count, or 0 if it was not measured.
+    - ``is_undivided`` is true for torch and embedding models on a GPU, whose batch sizes are fixed.
     """
 
     capacity_mb: int
@@ -76,6 +77,7 @@ class Placement:
     offer: MemoryOffer | None = field(default=None, compare=False)
     mb_per_s: Mapping[str, int] = field(default_factory=dict, compare=False)
     cores: int = field(default=0, compare=False)
+    is_undivided: bool = field(default=False, compare=False)
 
     @property
     def capability(self) -> Capability:
@@ -170,7 +172,7 @@ def undivided(config: Config, processor: Placement, gpu: device.Gpu, needed_mb: 
         capacity_mb = min(capacity_mb, config.gpu_mb)
     if config.device == "auto" and not capacity_mb:
         return None
-    return Placement(capacity_mb, gpu.backend, (GpuLimit(gpu.name, capacity_mb),))
+    return Placement(capacity_mb, gpu.backend, (GpuLimit(gpu.name, capacity_mb),), is_undivided=True)
 
 
 def ranked(config: Config, gpus: Sequence[device.Gpu]) -> list[device.Gpu]:

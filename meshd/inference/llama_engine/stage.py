@@ -432,7 +432,8 @@ class LlamaStage:
             like_answers = self.mode.precise or (self.splits_blocks and not item.spans)
             prompt, answer = (None, item) if like_answers else item.split()
             while prompt is not None and prompt.n:
-                block, prompt = prompt.cut(pass_end(item.spans, prompt.start, PASS_ROWS) - prompt.start)
+                block_rows = min(PASS_ROWS, self._max_prefill_rows(prompt.start)) if self.gpus else PASS_ROWS
+                block, prompt = prompt.cut(pass_end(item.spans, prompt.start, block_rows) - prompt.start)
                 if block is not None:
                     yield [block]
             if answer is not None and answer.n:
@@ -463,16 +464,18 @@ class LlamaStage:
     def _max_prefill_rows(self, start: int) -> int:
         """Return the largest prefill batch size in tokens, for a batch that begins at position ``start``.
 
-        This is `bulk_rows`, unless such a batch would take too much memory. That happens with very long contexts, and
-        if the stage streams from disk with a small budget.
+        This is `bulk_rows`, unless such a batch would take too much memory or GPU time. That happens with very long
+        contexts, and if the stage streams from disk with a small budget.
         """
         is_cramped = self.disk is not None and self._weight_cache_bytes_for(self.bulk_rows) < 0
         if is_cramped:
             return PASS_ROWS
-        if self.gpus or not self.plan.has_indexer:
+        if not (self.gpus or self.plan.has_indexer):
             return self.bulk_rows
         # In a shared KV pool, the scores and masks have a column for the cells of all sessions.
         cells = start if self.plan.own_caches else self._segments.first.kv.pool.used
+        if self.gpus:
+            return self.gpus.batch_rows(max(start, cells))
         blocks = max(1, _MAX_PREFILL_PAIRS // (max(cells, 1) * PASS_ROWS))
         return min(blocks * PASS_ROWS, self.bulk_rows)
 

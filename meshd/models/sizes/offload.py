@@ -42,12 +42,13 @@ class GpuLimit:
     """The memory limit for the GPU that the engine calls ``name``.
 
     ``share`` is the maximum fraction of the weights and KV cache to offload, even if more would fit. The self-test uses
-    it to measure a small GPU.
+    it to measure a small GPU. ``resets`` counts how often the driver has reset the GPU under this model's engines.
     """
 
     name: str
     size_mb: int
     share: float = 1.0
+    resets: int = 0
 
 
 @dataclass(frozen=True, slots=True)

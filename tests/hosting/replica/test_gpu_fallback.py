@@ -139,3 +139,23 @@ def test_a_gpu_is_given_up_after_two_losses_in_a_short_time():
         return devices
 
     assert trio.run(main, clock=MockClock(autojump_threshold=0)) == ["a", "a", "b", "b", "cpu", "cpu", "cpu"]
+
+
+@pytest.mark.parametrize(
+    "reason",
+    [
+        "ended by a signal: Aborted:   what():  vk::Queue::submit: ErrorDeviceLost",
+        "llama.cpp did not compute on the GPU: ggml_vulkan: device lost on Vulkan0",
+        "CUDA error: the launch timed out and was terminated",
+    ],
+)
+def test_a_lost_device_gets_smaller_batches_before_it_is_given_up(reason):
+    async def main():
+        node = Node()
+        for _ in range(3):
+            node.fallback.lost(reason)
+            await node.load()
+        assert [(move.gpu, move.gpus[0].resets) for move in node.moves] == [("a", 1), ("a", 2), ("b", 0)]
+        assert "smaller batches" in node.moves[0].warning
+
+    trio.run(main)

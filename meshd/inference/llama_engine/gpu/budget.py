@@ -56,6 +56,12 @@ _MIN_RELOAD_FRACTION: Final = 0.05
 _MAX_DRAFT_HEAD_FRACTION: Final = 1 / 3  # A draft head may use at most this fraction of the first GPU's limit.
 _BUFFER_FRACTION_BY_BATCH: Final = {GPU_PASS_ROWS: 0.25, 512: 0.5, 256: 0.5, 128: 0.5}
 """Maps each prefill batch size to the fraction of the first GPU's memory that its compute buffers may use."""
+# Linux resets an AMD GPU after a Vulkan job of 2 s, and a layer's attention is one job. A batch's tokens times the
+# cached tokens therefore stay within this number. In Ollama's issue 17870, a Radeon 8060S completes 120,000 tokens in
+# batches of 128, but not of 512.
+_MAX_ATTENTION_PAIRS: Final = 1 << 24
+# Each reset divides the batch size by this factor, which is large because a request survives only one engine crash.
+_RESET_BACKOFF_FACTOR: Final = 4
 
 
 class GpuBudget:
@@ -79,6 +85,7 @@ class GpuBudget:
         self._margins = [min(_MARGIN_BYTES, int(size * _MARGIN_FRACTION)) for size in self._limits]
         self._available = list(self._limits)
         self._failures = 0
+        self._resets = max(limit.resets for limit in limits)
 
     def set_aside(self, size: int) -> str:
         """Reserve GPU memory for a draft head. Returns the GPU's name, or "" if the head is too large."""
@@ -158,6 +165,14 @@ class GpuBudget:
     def bulk_rows(self) -> int:
         """The largest prefill batch size, in tokens, that all of the stage's loaded segments support."""
         return min(each.pass_rows for each in self._loaded)
+
+    def batch_rows(self, cached: int) -> int:
+        """Return the largest batch size, a power of two, that the driver's watchdog allows after ``cached`` tokens."""
+        rows = self.bulk_rows
+        if self._resets or self.names[0].startswith("Vulkan"):
+            while rows * (cached + rows) > _MAX_ATTENTION_PAIRS:
+                rows //= 2
+        return max(1, int(rows // _RESET_BACKOFF_FACTOR**self._resets))
 
     def _claimed(self, gpu: int) -> int:
         return sum(each.claimed(gpu) for each in self._loaded)

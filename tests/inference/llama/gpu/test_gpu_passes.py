@@ -15,6 +15,7 @@ from meshd.inference.llama_engine import library
 from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.embedder import LlamaEmbedder
 from meshd.inference.llama_engine.ggml import function
+from meshd.inference.llama_engine.gpu import budget
 from meshd.inference.llama_engine.kv.value_types import KV_Q8
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.pooling import probe_inputs
@@ -28,7 +29,7 @@ from meshd.vocabulary import MB, LayerRange
 from tests.chain.embeddings.computing import pulled
 from tests.chain.embeddings.tiny import bert_gguf
 from tests.fakes import gpu
-from tests.fakes.gpu import StandIn
+from tests.fakes.gpu import Counts, StandIn
 from tests.inference.llama.exactness import copy_of
 from tests.models import tiny_gguf as tiny
 from tests.models.library_ggufs import DIVIDED, library_ggufs
@@ -47,7 +48,9 @@ def trigger(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def beside_gpu(trigger):
-    with gpu.process_beside(gpu.build(trigger.parent), StandIn(fault="complains", trigger=trigger)) as call:
+    stand_in = StandIn(fault="complains", trigger=trigger, counts=trigger.with_name("counts"))
+    Counts.create(stand_in.counts)
+    with gpu.process_beside(gpu.build(trigger.parent), stand_in) as call:
         yield call
 
 
@@ -85,6 +88,26 @@ def _failing_pass(folder, trigger):
 
 def test_a_pass_that_logs_an_error_and_reports_success_has_no_result(beside_gpu, folder, trigger):
     beside_gpu(_failing_pass, folder, trigger)
+
+
+def _prefill(folder, most_pairs, resets):
+    whole = read_manifest(folder).spec.whole
+    stage = LlamaStage(folder, whole, threads=1, kv_bytes=64 * MB, gpus=[GpuLimit(GPU, 3000, resets=resets)])
+    with closing(stage), patch.object(budget, "_MAX_ATTENTION_PAIRS", most_pairs):
+        return stage.step(whole, [Item(stage.state(whole), 0, 500, 1, 500, np.arange(500) % 200)], logits=True)[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("architecture", ["llama", "qwen35moe"])
+def test_batches_shrink_with_depth_and_after_a_lost_device(beside_gpu, trigger, tmp_path, architecture):
+    folder = tiny.stored(tiny.tiny_gguf(tmp_path / "m.gguf", architecture, layers=4, kind="F32"), tmp_path / "m")
+    counts = Counts.at(trigger.with_name("counts"))
+    expected = beside_gpu(_prefill, folder, 1 << 24, 0)
+    assert counts.most_pairs > 1 << 16
+    for resets, most_pairs in enumerate((1 << 16, 1 << 14)):
+        counts.most_pairs = 0
+        np.testing.assert_allclose(beside_gpu(_prefill, folder, 1 << 16, resets), expected, atol=0.01 * expected.std())
+        assert counts.most_pairs == most_pairs
 
 
 def _throwing_pass(folder):
