@@ -439,6 +439,7 @@ class EngineInfo:
     version: str = ""  # The inference library (llama.cpp or torch) reports this version.
     build: str = ""  # This lists the features of this device that the inference library uses.
     kernels: str = ""  # This names the CPU kernels in use: one of meshd's sets, or llama.cpp's own.
+    library: str = ""  # This names the llama.cpp in use, unless it is the pinned one.
     kv_type: str = "f16"  # The KV cache stores its values in this data type.
     threads: int = 1  # The engine uses at most this many compute threads.
     kv_tokens: int = 0  # The KV budget holds this many tokens across all sessions. 0 means unknown.

@@ -162,6 +162,7 @@ class EngineReport(Struct, frozen=True, kw_only=True):
     build: str = ""
     threads: int = 0
     kernels: str | UnsetType = UNSET
+    library: str | UnsetType = UNSET
     kv_type: str = F16
 
 
@@ -627,6 +628,12 @@ class Finding(Struct, frozen=True):
     remedy: str
     command: str
     nodes: tuple[str, ...] = ()  # These are the names of the affected nodes.
+
+    @property
+    def line(self) -> str:
+        """The problem, its remedy and the command as one line."""
+        said, command = f"{self.text}; {self.remedy.removesuffix(':')}", f"`{self.command}`"
+        return said if command in said else f"{said}: {command}"
 
 
 class RoomDocument(Struct, frozen=True, kw_only=True):

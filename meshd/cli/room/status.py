@@ -52,7 +52,7 @@ def status_summary(
             ("last prefill", _of_model(row.model, status) + describe_finished_prefill(row))
             for row in status.last_read[-1:]
         ),
-        *((each.severity, _advice(each)) for each in (status.home_unreachable, *stops) if each),
+        *((each.severity, each.line) for each in (status.home_unreachable, *stops) if each),
         *(("warning", warning) for warning in status.warnings),
     ]
     if is_unavailable(status.beacon):
@@ -98,11 +98,6 @@ def behind_gateways(peers: Sequence[PeerEntry]) -> dict[str, list[str]]:
     return behind
 
 
-def _advice(finding: Finding) -> str:
-    said, command = f"{finding.text}; {finding.remedy}", f"`{finding.command}`"
-    return said if command in said else f"{said}: {command}"
-
-
 def _node(status: StatusDocument, *, answers: bool) -> str:
     state = f"{status.name} is {_state(status)}"
     facts = _listed(
@@ -134,9 +129,14 @@ def _model(model: OwnModel, status: StatusDocument) -> str:
 
 def _engine(status: StatusDocument) -> str:
     threads = status.engine_info and status.engine_info.threads
+    library = status.engine_info and status.engine_info.library
     if not status.engine:
         return "none running"
-    return _listed(f"{status.engine} on {status.device or 'cpu'}", threads and _count(threads, "thread"))
+    return _listed(
+        f"{status.engine} on {status.device or 'cpu'}",
+        threads and _count(threads, "thread"),
+        library and f"llama.cpp {library}",
+    )
 
 
 def _memory(status: StatusDocument, capacity_mb: float) -> str:

@@ -147,7 +147,7 @@ def _pass_on_warnings(client: Client, name: str) -> None:
             warn(warning)
     own = model_among(status.models, name)
     if own and (short := short_context(own)):
-        _note(f"{short.text}; {short.remedy}: `{short.command}`")
+        _note(short.line)
 
 
 def _until_it_answers(client: Client, name: str, poll: Poll[_Model]) -> _Model:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import IO, Annotated, Any, Final, TextIO, cast
 
 import typer
-from rich.console import Console, ConsoleOptions, RenderableType
+from rich.console import Console, ConsoleOptions, Group, RenderableType
 from rich.live import Live
 from rich.progress import (
     BarColumn,
@@ -30,7 +30,7 @@ from rich.progress import (
     TransferSpeedColumn,
 )
 from rich.progress import Progress as Bars
-from rich.segment import Segment
+from rich.segment import Segment, Segments
 from rich.table import Column, Table
 
 from meshd import user_text
@@ -126,6 +126,16 @@ class _PlainConsole(Console):
     def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
         for segment in super().render(renderable, options):
             yield segment if segment.control else segment._replace(text=printable(segment.text))
+
+    def print(self, *objects: Any, **options: Any) -> None:
+        super().print(*(objects if self.is_terminal else map(self._unpadded, objects)), **options)
+
+    def _unpadded(self, shown: object) -> object:
+        """Return a table without the spaces that fill its lines, for a pipe or a file."""
+        if not isinstance(shown, Table | Group):
+            return shown
+        lines = ("".join(segment.text for segment in line) for line in self.render_lines(shown, pad=False))
+        return Segments(Segment(f"{line.rstrip()}\n") for line in lines)
 
 
 console, notes = _PlainConsole(stderr=False), _PlainConsole(stderr=True)

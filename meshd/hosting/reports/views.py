@@ -384,6 +384,7 @@ def _engine_report(info: EngineInfo) -> EngineReport:
         build=info.build,
         threads=info.threads,
         kernels=info.kernels or UNSET,
+        library=info.library or UNSET,
         kv_type=info.kv_type,
     )
 

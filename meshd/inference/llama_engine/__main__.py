@@ -13,6 +13,7 @@ from msgspec import msgpack
 
 from meshd.inference.llama_engine.conformance.assumptions import Feature
 from meshd.inference.llama_engine.conformance.comparison import ModelComparison
+from meshd.inference.llama_engine.conformance.identity import library_name
 from meshd.inference.llama_engine.conformance.verdict import own_verdict, require_feature
 from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.worker.calls import messages
@@ -141,6 +142,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         pairs=stage.pairs,
         warnings=tuple(warnings),
         version=engine_version(),
+        library=library_name(),
         build=stage.build,
         kernels=choice.name,
         kv_type=config.kv_type,

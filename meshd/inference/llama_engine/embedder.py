@@ -25,6 +25,7 @@ import numpy as np
 from meshd.errors import BadTensor, ContextLengthExceeded, EngineFailed, ModelRefused
 from meshd.inference.llama_engine import arithmetic
 from meshd.inference.llama_engine.bindings import lib
+from meshd.inference.llama_engine.conformance.identity import library_name
 from meshd.inference.llama_engine.conformance.verdict import own_verdict
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.gpu.split import GpuSplit
@@ -150,6 +151,7 @@ class LlamaEmbedder:
             private_bytes=0,
             warnings=(*own_verdict().warnings, *self._warnings),
             version=engine_version(),
+            library=library_name(),
             build=gpu_model or " ".join(used_features()),
             kernels=messages.LIBRARY_KERNELS,
             pools=True,

@@ -519,6 +519,7 @@ def _info(
         version=loaded.version,
         build=loaded.build,
         kernels=loaded.kernels,
+        library=loaded.library,
         kv_type=loaded.kv_type,
         threads=config.threads,
         kv_tokens=loaded.kv_tokens,

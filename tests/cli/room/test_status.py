@@ -5,7 +5,7 @@ from meshd.cli.local_room import free_ports
 from meshd.cli.room.status import status_summary
 from meshd.cli.shared.common import console
 from meshd.directory import Directory
-from meshd.status.documents import StatusDocument
+from meshd.status.documents import Finding, StatusDocument
 from meshd.status.reader import read
 from tests.api.rig import Rig, member, served
 from tests.fakes.chain import N1, FakeChain
@@ -24,6 +24,7 @@ def test_a_status_has_five_lines_and_all_has_the_rest(capsys):
         assert run(["status", "--all", "--url", url]) == 0
     assert [line.split()[0] for line in short.splitlines()] == ["node", "model", "engine", "memory", "work"]
     assert "tiny, layers 0.." in short
+    assert " \n" not in short
     assert "recoveries=0" in capsys.readouterr().out
 
 
@@ -59,6 +60,16 @@ def test_progress_reasons_and_warnings_are_never_hidden():
             "and the node keeps retrying"
         ),
     ]
+
+
+def test_a_custom_llama_cpp_is_named():
+    assert "engine llama on cpu, llama.cpp b12700" in lines(engine="llama", engine_info={"library": "b12700"})
+
+
+def test_a_remedy_and_its_command_are_joined_by_one_colon(capsys):
+    finding = Finding("missing_layers", "error", "loading", "To see the progress:", "meshd hive")
+    console.print(status_summary(read(StatusDocument, {"name": "n1", "state": "ready", "layers": None}), [finding]))
+    assert "progress: `meshd hive`" in capsys.readouterr().out
 
 
 def told(rig, capsys, *words):

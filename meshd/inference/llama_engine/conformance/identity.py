@@ -37,6 +37,14 @@ def unpinned_identity() -> str:
     return "" if pinned and identity == identity_of(pinned) else identity
 
 
+def library_name() -> str:
+    """Return the name by which the user knows this process's library, or "" for the installed pin."""
+    record = location.choice_record()
+    if record and isinstance(record.choice, dict) and location.loading_folder() == location.chosen_folder():
+        return str(record.choice.get("name"))
+    return unpinned_identity() and f"custom-{unpinned_identity()}"
+
+
 def reference_folder() -> Path | None:
     """Return the folder of the pin with which this process's unpinned library can be compared, or None."""
     pinned = _installed_pin()

@@ -107,6 +107,7 @@ class Loaded(Packed, frozen=True):
     version: str = ""  # The inference library (llama.cpp or torch) reports this version.
     build: str = ""  # This lists the features of this device that the inference library uses.
     kernels: str = ""  # The llama.cpp engine reports the name of meshd's kernel set here, or `LIBRARY_KERNELS`.
+    library: str = ""  # This names the llama.cpp in use, unless it is the pinned one.
     kv_type: str = "f16"  # The KV cache is stored as "f16" or "q8".
     bulk_rows: int = 0  # Prefill is much faster in batches of this many tokens. 0 means that there is no such gain.
     # If set, the KV can be truncated at any token, and prefill and decode give bit-identical rows.
