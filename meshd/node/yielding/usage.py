@@ -15,7 +15,7 @@ from typing import Final, Protocol
 
 from meshd import system
 from meshd.node.yielding.policy import DeviceUsage, is_ample
-from meshd.system import device
+from meshd.system import device, drm
 
 if sys.platform not in ("linux", "android"):
     import psutil
@@ -89,8 +89,9 @@ class UsageMeter:
             share, self.trouble = self._others_share(now), ""
         except OSError as error:  # Android denies access to the CPU counters.
             share, self.trouble, self._at = 0.0, str(error), None
-        own_bytes = 0
-        for pid in (os.getpid(), *system.descendants(os.getpid())):
+        children = list(system.descendants(os.getpid()))
+        own_bytes = sum(map(drm.driver_ram_bytes, children))  # The daemon itself never opens a GPU.
+        for pid in (os.getpid(), *children):
             with contextlib.suppress(OSError):  # The process may have exited.
                 own_bytes += self._table.private_bytes(pid)
         memory = device.memory()

@@ -10,10 +10,10 @@ import pytest
 import trio
 import trio.testing
 
-from meshd import config
+from meshd import config, system
 from meshd.node.yielding.service import YieldService
 from meshd.node.yielding.usage import UsageMeter, is_meshd, process_table
-from meshd.system import device
+from meshd.system import device, drm
 from tests.fakes import threads
 
 NEIGHBOUR, GAME = -1, -2
@@ -95,6 +95,27 @@ def test_hidden_counters_are_reported_and_the_memory_is_still_read():
     meter = UsageMeter(table)
     assert meter.sample(0.0).total_bytes > 0
     assert "/proc/stat" in meter.trouble
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="imitates /proc")
+@pytest.mark.parametrize(
+    "counters",
+    [
+        "drm-memory-vram:\t512 KiB\ndrm-memory-gtt: \t8192 KiB\ndrm-memory-cpu: \t0 KiB",
+        "drm-total-gtt:\t9 MiB\ndrm-resident-gtt:\t8 MiB\ndrm-resident-vram:\t1 MiB\ndrm-memory-gtt: \t8192 KiB",
+        "drm-resident-system0:\t8388608\ndrm-resident-stolen-system0:\t4 MiB",
+    ],
+    ids=["older amdgpu", "amdgpu", "i915"],
+)
+def test_ram_that_a_gpu_driver_holds_for_an_engine_is_the_nodes_own(tmp_path, monkeypatch, counters):
+    monkeypatch.setattr(drm, "_PROC", tmp_path)
+    monkeypatch.setattr(system, "descendants", lambda _pid: [7])
+    meter = UsageMeter(Table({0}))
+    before = meter.sample(0.0).own_bytes
+    (tmp_path / "7/fdinfo").mkdir(parents=True)
+    for descriptor, client in enumerate((1, 1, 2)):
+        (tmp_path / f"7/fdinfo/{descriptor}").write_text(f"pos:\t0\ndrm-client-id:\t{client}\n{counters}\n")
+    assert meter.sample(1.0).own_bytes - before == 2 * 8 << 20
 
 
 def test_this_systems_counters_can_be_read():
