@@ -34,7 +34,7 @@ from meshd.models.eviction.hub_check import is_at_hub
 from meshd.models.files import Progress, disk_errors
 from meshd.models.formats.digest import damaged_tensors, verify_small_files
 from meshd.models.formats.manifest import read_manifest
-from meshd.models.gguf.embedder import embedder_in
+from meshd.models.gguf.embedder import embedder_in, missing_pooler_warning
 from meshd.models.names import find_model, is_imported
 from meshd.models.presets import NO_PRESET, set_preset
 from meshd.models.repair import repair_from_source
@@ -456,6 +456,8 @@ class _Pull:
         def settle(folder: Path) -> None:
             has_tokenizer = prepare_small_files(folder, self.warn)
             variant.apply(folder)
+            if warning := missing_pooler_warning(folder):
+                self.warn(warning)
             if self.hooks.try_out is not None and has_tokenizer and embedder_in(folder) is None:
                 self.hooks.try_out(folder, lambda: check_tokenizer(folder, self.warn))
             elif has_tokenizer:

@@ -84,9 +84,24 @@ def is_embedder(metadata: Mapping[str, Any]) -> bool:
 
 def embedder_in(folder: Path) -> EmbedderSpec | None:
     """Return a stored model's `EmbedderSpec`, or None for a generative model."""
-    path = folder / "config.json"
-    config = parse_json_untrusted(read_capped(path, JSON_CAP_BYTES), path.name) if path.is_file() else {}
+    config = _config_in(folder)
     return embedder_untrusted(config[EMBEDDER_SECTION]) if {SECTION, EMBEDDER_SECTION} <= config.keys() else None
+
+
+def missing_pooler_warning(folder: Path) -> str:
+    """Return a warning if the model in ``folder`` is a BERT reranker with only one of its two head layers, or else ""."""
+    spec = embedder_in(folder)
+    if spec is None or spec.task != "rerank" or len(spec.head) > 1 or _config_in(folder).get("model_type") != "bert":
+        return ""
+    return (
+        "this reranker lacks BERT's pooler, which llama.cpp's converter drops, so its scores are unreliable"
+        " and all near 0.5: pull the original safetensors model instead"
+    )
+
+
+def _config_in(folder: Path) -> Mapping[str, Any]:
+    path = folder / "config.json"
+    return parse_json_untrusted(read_capped(path, JSON_CAP_BYTES), path.name) if path.is_file() else {}
 
 
 def embedder_untrusted(section: object) -> EmbedderSpec:

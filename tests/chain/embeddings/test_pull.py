@@ -18,8 +18,10 @@ from meshd.inference.llama_engine.embedder import LlamaEmbedder
 from meshd.inference.pooling import probe_inputs
 from meshd.inference.text.worker.inputs import longest_first
 from meshd.inference.worker.record_qspec import record
+from meshd.models.download.pull import PullHooks, pull
 from meshd.models.formats.manifest import MANIFEST_FILE
 from meshd.models.repair import repair_from_source
+from meshd.models.storage.store import ModelStore
 from meshd.models.storage.tensor_checks import TensorChecks
 from tests.chain.embeddings import tiny
 from tests.chain.embeddings.computing import computed, distance, inputs_of, pulled
@@ -201,3 +203,13 @@ def test_a_probe_passes_the_model_and_refuses_other_weights(folder, tmp_path, mo
         passes()
     monkeypatch.setattr(TensorChecks, "passing", lambda _checks, _tensor, pieces: pieces)
     assert not passes()
+
+
+@pytest.mark.parametrize(("dropped", "warns"), [((), False), (("pooler",), True), (("pooler", "classifier"), False)])
+def test_a_bert_reranker_without_its_pooler_gets_a_warning(tmp_path, monkeypatch, dropped, warns):
+    tensors = [tensor for tensor in tiny._bert_tensors(1) if not tensor[1].startswith(dropped)]
+    monkeypatch.setattr(tiny, "_bert_tensors", lambda _labels: tensors)
+    warnings = []
+    file = tiny.bert_gguf(tmp_path / "m.gguf")
+    pull(str(file), ModelStore(tmp_path / "store"), hooks=PullHooks(warn=warnings.append), quantised=True)
+    assert ("lacks BERT's pooler" in " ".join(warnings)) == warns
