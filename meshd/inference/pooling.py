@@ -48,6 +48,13 @@ class PoolInputs(Packed, frozen=True):
     inputs: Annotated[tuple[TokenInput, ...], Meta(min_length=1, max_length=MAX_BATCH_INPUTS)]
     tenant: Annotated[str, Meta(max_length=256)] = ""
     probing: bool = False
+    progress: bool = False  # If true, a peer may send `PoolProgress` messages before the result.
+
+
+class PoolProgress(Packed, frozen=True):
+    """Tells the entry node that the engine in which its batch is queued has computed more inputs."""
+
+    KIND = "embed.progress"
 
 
 @runtime_checkable

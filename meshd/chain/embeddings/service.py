@@ -2,6 +2,7 @@
 
 Each batch uses one stream, which sends `PoolInputs` and receives the results. A request fails only if there is no
 replica for `NO_REPLICA_TIMEOUT_S`, if it makes no progress for a long time, or if one batch repeatedly fails in engines.
+Waiting for a replica that computes other requests counts as progress.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import math
 import struct
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -22,6 +24,7 @@ from meshd.directory import Member, Roster
 from meshd.errors import (
     BadFrame,
     BadTensor,
+    CallerError,
     DeadlineExceeded,
     EngineFailed,
     LinkLost,
@@ -30,11 +33,10 @@ from meshd.errors import (
     StageUnavailable,
 )
 from meshd.eventlog import EventLog
-from meshd.inference.pooling import VALUE_BYTES, Pooling, PoolInputs, TokenInput
+from meshd.inference.pooling import VALUE_BYTES, Pooling, PoolInputs, PoolProgress, TokenInput
 from meshd.inference.served import ServedModel
 from meshd.inference.worker.calls.messages import Rows
 from meshd.links.interface import Links, Message, Stream
-from meshd.links.rpc import ask_peer
 from meshd.signals import Signal
 from meshd.vocabulary import Loading, NodeId
 
@@ -45,6 +47,7 @@ POLL_S: Final = 0.1
 NO_REPLICA_TIMEOUT_S: Final = 15.0
 # A request fails after this long without progress, plus the slowest replica's time for the longest input.
 STALL_TIMEOUT_S: Final = 120.0
+_PROGRESS_INTERVAL_S: Final = STALL_TIMEOUT_S / 12  # A replica checks its engine for progress at this interval.
 # A request fails once one of its batches has caused this many engine failures, plus one per replica. The limit stops a
 # bad input from crashing engines repeatedly.
 MAX_ENGINE_FAILURES: Final = 3
@@ -74,6 +77,7 @@ class EmbeddingService:
     def __init__(self, roster: Roster, log: EventLog, links: Links, *, served: ServedModel) -> None:
         self._roster, self._log, self._links, self._served = roster, log, links, served
         self._queued = Counter[NodeId]()  # This counts the tokens queued on each replica.
+        self._advanced_at: dict[NodeId, float] = {}  # This is the last time that each replica was seen to compute.
         self._retried = self._hedged = 0
         self.in_flight = self.running = 0
         self.ended: Signal[[EmbeddingRecord]] = Signal()
@@ -96,6 +100,8 @@ class EmbeddingService:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(watch)
+            if ask.progress:
+                nursery.start_soon(self._watch_engine, stream)
             outcome = await self._outcome(self._roster.self_id, ask)
             nursery.cancel_scope.cancel()
         if isinstance(outcome, MeshdError):
@@ -113,6 +119,7 @@ class EmbeddingService:
         self.in_flight += 1
         try:
             async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._watch_engine)
                 await self._drive(request, nursery)
                 nursery.cancel_scope.cancel()
         finally:
@@ -123,6 +130,23 @@ class EmbeddingService:
         if request.error is not None:
             raise request.error
         return request.results
+
+    async def _watch_engine(self, requester: Stream | None = None) -> None:
+        """Note each interval in which the local engine has computed tokens for any request, and tell ``requester``."""
+        before = None
+        while True:
+            await trio.sleep(_PROGRESS_INTERVAL_S)
+            engine = self._served.engine
+            tokens = engine.health().counters.get("rows", 0) if engine else 0
+            if before is not None and tokens > before:
+                self._note_progress(self._roster.self_id)
+                if requester is not None:
+                    with suppress(MeshdError):  # `serve` notices a broken stream itself.
+                        await requester.send(PoolProgress().message())
+            before = tokens
+
+    def _note_progress(self, node: NodeId) -> None:
+        self._advanced_at[node] = trio.current_time()
 
     async def _drive(self, request: _Request, nursery: trio.Nursery) -> None:
         spread, scopes = request.spread, dict[Call, trio.CancelScope]()
@@ -156,6 +180,9 @@ class EmbeddingService:
                 request.loads | loads,
                 now,
             )
+        if not isinstance(request.last_failure, CallerError):  # A batch that is always rejected must still time out.
+            for _, node in request.spread.calls:
+                request.moved_at = max(request.moved_at, self._advanced_at.get(node, -math.inf))
         if fitting or loads or request.spread.calls:
             request.served_at = now
         if now - request.served_at > NO_REPLICA_TIMEOUT_S:
@@ -171,7 +198,7 @@ class EmbeddingService:
         batch, node = call
         try:
             with scope:
-                ask = PoolInputs(tuple(request.inputs[batch.start : batch.end]), request.tenant)
+                ask = PoolInputs(tuple(request.inputs[batch.start : batch.end]), request.tenant, progress=True)
                 outcome = await self._outcome(node, ask)
                 if call in request.spread.calls:
                     self._settle(request, call, outcome)
@@ -190,6 +217,7 @@ class EmbeddingService:
         else:
             request.results[batch.start : batch.end], request.moved_at = results, trio.current_time()
             request.spread.answered(batch)
+            self._note_progress(call[1])
 
     def _failed(self, request: _Request, call: Call, error: MeshdError) -> None:
         batch, node = call
@@ -223,7 +251,12 @@ class EmbeddingService:
             self.running -= 1
 
     async def _ask(self, node: NodeId, ask: PoolInputs) -> bytes:
-        answer = await ask_peer(self._links, node, ask.message())
+        stream = await (await self._links.get(node)).open(ask.message())
+        try:
+            while (answer := await stream.receive()) is not None and answer.kind == PoolProgress.KIND:
+                self._note_progress(node)
+        finally:
+            stream.cancel()
         if answer is None:
             raise BadFrame("the node ended a batch without an answer")
         return Rows.read_untrusted(answer).rows
@@ -260,7 +293,7 @@ class _Request:
         self.results = [b""] * len(inputs)
         self.news = trio.Event()
         self.served_at = trio.current_time()  # This is the last time that a replica was available.
-        self.moved_at = self.served_at  # This is the last time that a batch completed or a model load advanced.
+        self.moved_at = self.served_at  # This is the last time that its replica or a model load advanced.
         self.loads: set[tuple[NodeId, Loading]] = set()
         self.failures = Counter[InputBatch]()
         self.blamed: set[NodeId] = set()

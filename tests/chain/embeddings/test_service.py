@@ -15,7 +15,8 @@ from meshd.chain.embeddings.service import NO_REPLICA_TIMEOUT_S, EmbeddingServic
 from meshd.chain.embeddings.spread import BATCH_TOKENS, batches_of
 from meshd.directory import Directory
 from meshd.errors import DeadlineExceeded, EngineFailed, MeshdError, StageUnavailable
-from meshd.inference.pooling import MAX_BATCH_INPUTS, TokenInput
+from meshd.inference.engine import EngineHealth
+from meshd.inference.pooling import MAX_BATCH_INPUTS, PoolInputs, TokenInput
 from meshd.vocabulary import Capability, NodeStatus
 from tests.api.rig import SPEC, member
 from tests.fakes.links import FakeNet
@@ -35,6 +36,9 @@ class Engine:
     def __init__(self):
         self.fault, self.token_s, self.inputs, self.lock = None, TOKEN_S, 0, trio.Lock()
 
+    def health(self):
+        return EngineHealth(counters={"rows": self.inputs})
+
     async def pool(self, ask):
         async with self.lock:
             await trio.sleep(self.token_s * sum(each.tokens for each in ask.inputs))
@@ -52,6 +56,7 @@ class Room:
 
     def __init__(self, names, nursery):
         self.net, self.engines, self.members, self.events = FakeNet(), {}, {}, []
+        self.services = {}
         for name in names:
             self.engines[name], plain = Engine(), member(name, name, (0, 30))
             offers = (replace(plain.advert.offer, task="embedding", kv_tokens=100),)
@@ -64,7 +69,7 @@ class Room:
         links, roster = self.net.join(name), FakeRoster(name, lambda: Directory(name, self.members))
         served = SimpleNamespace(spec=SPEC, embedder=SimpleNamespace(dimensions=1), engine=self.engines.get(name))
         served.background = BackgroundScheduler()
-        service = EmbeddingService(roster, FakeLog(self.events), links, served=served)
+        service = self.services[name] = EmbeddingService(roster, FakeLog(self.events), links, served=served)
 
         async def serve(peer, message, stream):
             try:
@@ -149,6 +154,37 @@ def test_requests_that_only_wait_for_each_other_are_seldom_computed_twice():
         return room.entry.counters["batches_hedged"]
 
     assert trio.run(main, clock=MockClock(autojump_threshold=0)) < 30
+
+
+@pytest.mark.parametrize("entry", ["entry", "a"])
+def test_waiting_behind_the_requests_of_other_nodes_is_progress(entry, monkeypatch):
+    async def main():
+        async with trio.open_nursery() as nursery:
+            room = Room("a", nursery)
+            room.engines["a"].token_s = 1.0
+            for each in INPUTS[:15]:
+                nursery.start_soon(room.engines["a"].pool, PoolInputs((each,)))
+            await trio.sleep(1)
+            assert await room.services[entry].pool(INPUTS[:1], "") == RIGHT[:1]
+            nursery.cancel_scope.cancel()
+
+    monkeypatch.setattr("meshd.chain.embeddings.service.POLL_S", 5.0)
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+def test_answers_to_other_requests_are_progress_of_a_replica_that_reports_none(monkeypatch):
+    async def main():
+        async with trio.open_nursery() as nursery:
+            room = Room("a", nursery)
+            room.engines["a"].token_s, room.engines["a"].health = 1.0, EngineHealth
+            async with trio.open_nursery() as requests:
+                for each in INPUTS[:15]:
+                    requests.start_soon(room.entry.pool, [each], "")
+            assert room.engines["a"].inputs == 15
+            nursery.cancel_scope.cancel()
+
+    monkeypatch.setattr("meshd.chain.embeddings.service.POLL_S", 5.0)
+    trio.run(main, clock=MockClock(autojump_threshold=0))
 
 
 FAULTS = st.sampled_from(["kill", "freeze", "dead", "hangs", "fails", "garbles"])
