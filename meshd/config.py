@@ -39,6 +39,8 @@ _FOREIGN_SETTING_NAMES: Final = {  # This maps other servers' setting names to o
     "cache_type_k": "kv_type",
     "kv_cache_type": "kv_type",
 }
+DEFAULT_SESSIONS: Final = 64  # A model runs this many requests at a time, unless --max-sessions is set.
+_DEFAULT_QUEUED_STEPS: Final = 32
 _log = logging.getLogger(__name__)
 
 
@@ -238,11 +240,19 @@ class Config:
         "KV cache type of this node's models, for the whole room; q8 nearly doubles the context"
         " (default: the room's current type, initially f16)",
     )
-    max_sessions: int = _option(
-        parsers.integer(1, 65536), 64, "N", "maximum requests that are running or waiting for memory"
+    max_sessions: int | None = _option(
+        parsers.integer(1, 65536),
+        None,
+        "N",
+        "maximum requests that are running or waiting; further ones get 429"
+        f" (default: {DEFAULT_SESSIONS} run, and others wait)",
     )
-    max_queue: int = _option(
-        parsers.integer(1, 65536), 32, "N", "maximum steps queued beyond one batch before new requests are refused"
+    max_queue: int | None = _option(
+        parsers.integer(1, 65536),
+        None,
+        "N",
+        "maximum steps queued beyond one batch before new requests are refused"
+        f" (default: {_DEFAULT_QUEUED_STEPS}, and new requests wait)",
     )
     max_batch: int | None = _option(
         parsers.integer(1, 4096), None, "N", "maximum requests in one batch (default: max-sessions)"
@@ -360,9 +370,19 @@ class Config:
         return tuple(parsers.split_models(self.model)) if self.model else ()
 
     @property
+    def sessions(self) -> int:
+        """The maximum number of sessions of one model that run on this node."""
+        return self.max_sessions or DEFAULT_SESSIONS
+
+    @property
+    def queued_steps(self) -> int:
+        """The number of steps beyond one batch at which an engine takes no new sessions."""
+        return self.max_queue or _DEFAULT_QUEUED_STEPS
+
+    @property
     def batch(self) -> int:
         """The maximum number of sessions in one engine batch."""
-        return self.max_batch if self.max_batch is not None else self.max_sessions
+        return self.max_batch if self.max_batch is not None else self.sessions
 
     @property
     def mesh_key_path(self) -> Path:

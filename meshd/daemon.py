@@ -30,6 +30,7 @@ from meshd.api.admin.remote import JoinRoute, RemoteRoutes
 from meshd.api.app import App
 from meshd.api.attachments.pdf import PdfRoute
 from meshd.api.attachments.pdf_service import PdfService
+from meshd.api.http.connection import HttpLimits
 from meshd.api.http.message import Response
 from meshd.api.http.server import HttpServer
 from meshd.api.metrics.instruments import Instruments
@@ -396,10 +397,21 @@ class Daemon:
         )
         routes = [route for provider in providers if provider for route in provider.routes()]
         self.app = App(
-            self.node, more_routes=routes, on_demand=models, pdfs=pdfs, https=self.https, proof_headers=proof_headers
+            self.node,
+            more_routes=routes,
+            on_demand=models,
+            pdfs=pdfs,
+            https=self.https,
+            proof_headers=proof_headers,
+            max_sessions=config.max_sessions,
         )
         self._use_keys()
-        self.server = HttpServer(self.app, sockets.web, tls=self.https.acceptor if self.https else None)
+        self.server = HttpServer(
+            self.app,
+            sockets.web,
+            HttpLimits().within(system.open_file_limit()),
+            tls=self.https.acceptor if self.https else None,
+        )
 
         # Inbound streams are dispatched on the kind of their first message, up to the first dot. Unlisted kinds go to
         # the model hosts.

@@ -24,7 +24,7 @@ def test_defaults_are_those_of_the_contract(env: dict[str, str]) -> None:
     assert (config.http, config.mesh) == (Endpoint("127.0.0.1", 8090), Endpoint("127.0.0.1", 8091))
     assert (config.target_replicas, config.kv_reserve, config.lane_fraction) == (2, 0.2, 0.6)
     assert (config.route_explore_share, config.route_weight_alpha, config.route_stats_half_life) == (0.3, 1.0, 600)
-    assert (config.max_sessions, config.max_queue, config.preset, config.detector) == (64, 32, "room", "swim")
+    assert (config.sessions, config.queued_steps, config.preset, config.detector) == (64, 32, "room", "swim")
     assert (config.mdns, config.admit, config.deterministic, config.open_read) == (True, True, True, False)
 
 

@@ -122,6 +122,7 @@ class App:
         pdfs: PdfService | None = None,
         https: HttpsUrls | None = None,
         proof_headers: Callable[[Request, Access], Headers] = lambda _request, _access: (),
+        max_sessions: int | None = None,
     ) -> None:
         self._https = https
         self._proof_headers = proof_headers
@@ -131,7 +132,7 @@ class App:
         self._streams = Budget(MAX_EVENT_STREAMS, "event streams")
         self._intake = Intake()
         self._lookup = ModelLookup(node, on_demand)
-        self._dispatcher = Dispatcher(node, self._lookup, on_demand, pdfs or PdfService())
+        self._dispatcher = Dispatcher(node, self._lookup, on_demand, pdfs or PdfService(), max_sessions)
         self._room = RoomRoutes(node, self._lookup, lambda: self.in_flight, on_demand)
         self._assets = assets()
         self._routes: dict[str, dict[str, Route]] = {}
@@ -140,7 +141,7 @@ class App:
 
     @property
     def in_flight(self) -> int:
-        """The number of requests that this node is currently running or forwarding."""
+        """The number of requests that this node is currently running, forwarding or queueing."""
         return self._dispatcher.in_flight
 
     @property
@@ -243,6 +244,7 @@ class App:
             live=route.live,
             tenant=caller.tenant if route.needs or caller.keyed else anonymous_tenant(head),
             recheck=recheck if caller.keyed else None,
+            queued=route.needs is Right.INFER and route.method == "POST",
         )
 
     def _url(self, request: Request) -> str:

@@ -6,6 +6,8 @@ token.
 Every generation request waits for an idle model to load. Requests also wait for node startup and other loads until
 their deadline or, if the deadline is infinite, for as long as there is progress. A request without a deadline fails
 immediately instead. Keep-alives are sent during the wait, which `meshd.hosting.room_list.readiness` implements.
+
+A request then waits for a slot in its model's `RequestQueue`, so a burst never reaches the limits of later stages.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -32,8 +35,10 @@ from meshd.api.node import ApiNode, OnDemand
 from meshd.api.parsing.body import EntryModel, not_ready, owner, read_keep_alive
 from meshd.api.parsing.parameters import Dialect
 from meshd.api.parsing.presets import read_with_preset
+from meshd.api.request_queue import RequestQueue
 from meshd.api.resume import EntriesLost, ResumedWriter
 from meshd.api.room.model_lookup import ModelLookup
+from meshd.config import DEFAULT_SESSIONS
 from meshd.errors import ContextLengthExceeded, NoOtherEntry, Reloading, StageUnavailable
 from meshd.hosting.hosted_model import HostedModel
 from meshd.models.catalog import is_short_name
@@ -42,8 +47,9 @@ from meshd.planning.away import has_current_entry, runs_far_away
 
 _Run = Callable[[Fields, EntryModel, HostedModel, Request, Writer], Awaitable[Response | None]]
 
-# A node runs or forwards at most this many requests at a time.
-MAX_REQUESTS = 256
+# A node runs, forwards or queues at most this many requests. A guest's share of 672 (see `Budget`) still covers the 512
+# requests that Ollama queues, beside those that run.
+MAX_REQUESTS = 1536
 # This response header tells a non-admin client that its keep_alive was ignored. Only an admin may decide which models
 # stay loaded.
 KEEP_ALIVE_IGNORED = ("X-Mesh-Ignored", "keep_alive")
@@ -86,18 +92,24 @@ class _Call:
 
 
 class Dispatcher:
-    """Runs or forwards the requests that need a model, and counts those in flight."""
+    """Queues the requests that need a model, and runs or forwards them. ``max_sessions`` is the node's setting."""
 
-    def __init__(self, node: ApiNode, lookup: ModelLookup, on_demand: OnDemand | None, pdfs: PdfService) -> None:
+    def __init__(
+        self, node: ApiNode, lookup: ModelLookup, on_demand: OnDemand | None, pdfs: PdfService, max_sessions: int | None
+    ) -> None:
         self._node = node
         self._lookup = lookup
         self._on_demand = on_demand
         self._pdfs = pdfs
-        self._requests = Budget(MAX_REQUESTS, "requests")
+        self._requests = Budget(MAX_REQUESTS, "queue space")
+        # Requests beyond an explicit --max-sessions must not wait, so extra slots let them reach the `RequestLimit` that
+        # refuses them.
+        self._generation_slots = DEFAULT_SESSIONS + (max_sessions or 0)
+        self._queues = WeakValueDictionary[tuple[str, str | None, bool], RequestQueue]()
 
     @property
     def in_flight(self) -> int:
-        """The number of requests that this node is currently running or forwarding."""
+        """The number of requests that this node is currently running, forwarding or queueing."""
         return self._requests.used
 
     def handler(
@@ -193,8 +205,27 @@ class Dispatcher:
         return _Call(request, fields, model, deadline_s, keep_s, began, headers)
 
     async def _answer(self, operation: _Operation, call: _Call, writer: Writer) -> Response | None:
-        """Wait until this node or another entry node can run the request, and return the response."""
+        """Wait until the model is served and has a free slot, and return the response."""
         served_as = await self._ready(call.model, call.request, call.left_s(call.request))
+        queue = self._queue_for(operation, call.request, served_as)
+        async with queue.slot(call.request.tenant, call.left_s(call.request_now())):
+            return await self._run_or_forward(operation, call, served_as, writer)
+
+    def _queue_for(self, operation: _Operation, request: Request, model: str) -> RequestQueue:
+        """Return the queue for a model and a task.
+
+        Requests from peers have their own queue. Two nodes that forward to each other could otherwise deadlock.
+        """
+        meant = self._lookup.meant(model)
+        local = self._lookup.local(meant)
+        key = local.name if local else meant, operation.task, request.passed_on
+        slots = self._generation_slots if operation.task == "" else DEFAULT_SESSIONS
+        return self._queues.setdefault(key, RequestQueue(slots))
+
+    async def _run_or_forward(
+        self, operation: _Operation, call: _Call, served_as: str, writer: Writer
+    ) -> Response | None:
+        """Wait until this node or another entry node can run the request, and return the response."""
         start = self._node.start_wait()
         while True:
             if self._on_demand:

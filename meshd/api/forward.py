@@ -316,7 +316,7 @@ async def _forward_over_link(
     link: Link, request: Request, way_out: _ClientRelay, prompts: PromptBoard
 ) -> Response | None:
     headers = {name: request.headers[name] for name in _FORWARDED_HEADERS if name in request.headers}
-    waited_ms = int(request.waited_s * 1000)
+    waited_ms = min(int(request.waited_s * 1000), MAX_DEADLINE_MS)
     resume, recorded = way_out.kept.parts > 0, False
     forwarded = ForwardedRequest(
         request.method,

@@ -35,8 +35,6 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.signals import Signal
 from meshd.vocabulary import ModelSpec, NodeId, SessionId
 
-# By default, a node accepts at most this many concurrent requests from its own clients.
-MAX_REQUESTS: Final = 64
 # By default, a node computes its layers for at most this many concurrent sessions.
 MAX_RELAYED: Final = 256
 
@@ -49,7 +47,8 @@ class ChainService:
     ``reclaim`` asks them to free memory (`HopTable.reclaim`).
 
     ``max_requests`` limits the requests that this node owns, and ``max_relayed`` the sessions with state here. New
-    sessions are also refused while ``max_computing`` sessions have a step in the engine.
+    sessions are also refused while ``max_computing`` sessions have a step in the engine. With ``defers_sessions``,
+    a session beyond the last two limits waits instead.
     """
 
     def __init__(
@@ -61,9 +60,10 @@ class ChainService:
         served: ServedModel,
         planner: Planner,
         rng: random.Random | None = None,
-        max_requests: int = MAX_REQUESTS,
+        max_requests: int | None = None,
         max_relayed: int = MAX_RELAYED,
         max_computing: int = MAX_RELAYED,
+        defers_sessions: bool = False,
         drafts: Sequence[DraftSource] = (),
         draft_estimate: Callable[[], DraftEstimate] = DraftEstimate,
         reclaim: Callable[[int], bool] = lambda _tokens: False,
@@ -80,6 +80,7 @@ class ChainService:
             max_sessions=max_relayed,
             max_computing=max_computing,
         )
+        self._relay.hops.defers_sessions = defers_sessions
         self._routes = RouteChooser(roster, planner, served, draft_estimate)
         self._prefills = SharedPrefills(roster, links)
         self._entry = Entry(

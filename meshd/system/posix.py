@@ -40,6 +40,7 @@ __all__ = [
     "lock",
     "lower_priority",
     "lower_session_priority",
+    "open_file_limit",
     "open_movable",
     "open_uncached",
     "prepare_daemon",
@@ -59,7 +60,7 @@ __all__ = [
 
 # This glibc mallopt(3) parameter limits the number of malloc arenas.
 _M_ARENA_MAX: Final = -8
-_OPEN_FILES: Final = 10_240  # The daemon raises its open-file limit to this value on macOS, where it is OPEN_MAX.
+_OPEN_FILES: Final = 10_240  # The daemon raises its open-file limit to this value, which is OPEN_MAX on macOS.
 
 
 # --- files ------------------------------------------------------------------------------------------------------------
@@ -159,7 +160,9 @@ def worker_input(sock: socket.socket, pid: int) -> bytes:  # noqa: ARG001
 
 def worker_socket(number: str) -> socket.socket:
     """In a child process, return the inherited socket with the file descriptor ``number``."""
-    return socket.socket(fileno=int(number))
+    # A daemon with many connections passes a descriptor above 1023, which select() rejects. A duplicate gets a low one.
+    with socket.socket(fileno=int(number)) as inherited:
+        return inherited.dup()
 
 
 def is_running(pid: int) -> bool:
@@ -248,10 +251,18 @@ def prepare_daemon() -> None:
     # hashing a model).
     with contextlib.suppress(AttributeError):
         ctypes.pythonapi.mallopt(_M_ARENA_MAX, 1)
-    if sys.platform == "darwin":  # The macOS default of 256 descriptors is too low for a server.
-        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    # The default of 1,024 descriptors, or 256 on macOS, is too low for a server.
+    if open_file_limit() < _OPEN_FILES:
+        hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        soft = _OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _OPEN_FILES)
         with contextlib.suppress(OSError, ValueError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, _OPEN_FILES)), hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+def open_file_limit() -> int:
+    """Return how many files and sockets this process may have open."""
+    soft = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    return sys.maxsize if soft == resource.RLIM_INFINITY else soft
 
 
 def execute(command: Sequence[str]) -> NoReturn:

@@ -43,6 +43,7 @@ __all__ = [
     "lock",
     "lower_priority",
     "lower_session_priority",
+    "open_file_limit",
     "open_movable",
     "open_uncached",
     "prepare_daemon",
@@ -321,6 +322,11 @@ class _JobLimits(ctypes.Structure):
 def is_admin() -> bool:
     """Whether this process runs elevated, as an administrator."""
     return bool(ctypes.windll.shell32.IsUserAnAdmin())
+
+
+def open_file_limit() -> int:
+    """Return how many handles, which include sockets, a process may have open."""
+    return 1 << 24
 
 
 def prepare_daemon() -> None:

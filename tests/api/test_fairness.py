@@ -143,3 +143,14 @@ def test_a_guest_gets_its_share_of_connections():
             assert [(await ask(server, get(target)))[0] for target in targets] == [429, 200, 200, 200]
 
     run(test, replace(SMALL, connections=4))
+
+
+@pytest.mark.usefixtures("tenants")
+def test_a_guest_cannot_use_the_queues_connections_for_other_requests():
+    async def test(server, app):
+        async with await connect(server) as one:
+            await one.send_all(get("/wait?as=a"))
+            await app.entered.wait()
+            assert (await ask(server, get("/?as=a")))[0] == 429
+
+    run(test, replace(SMALL, unqueued=4))

@@ -116,6 +116,7 @@ class Room:
         self.disks = {}
         self.max_sessions = 256
         self.max_requests = 64
+        self.defers_sessions = False
         self.planned_context = 0
         self.net = FakeNet()
         self.planner: Planner = FakePlanner()
@@ -155,6 +156,7 @@ class Room:
             rng=random.Random(number * 1000 + epoch),
             max_requests=self.max_requests,
             max_relayed=self.max_sessions,
+            defers_sessions=self.defers_sessions,
             drafts=[self.source or (lambda request, *_: self.drafts(request) if self.drafts else LookupDrafts())],
             planned_context=lambda: self.planned_context,
         )

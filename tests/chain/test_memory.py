@@ -127,6 +127,24 @@ def test_a_guest_that_takes_everything_keeps_nobody_out_and_loses_no_answer(scar
     run(main)
 
 
+def test_requests_of_several_entries_wait_for_the_slots_of_a_stage():
+    async def main():
+        async with open_room() as room:
+            room.max_sessions, room.defers_sessions = 2, True
+            await room.add(1, LayerRange(0, 6), step_ms=200.0)
+            await room.add(2, LayerRange(6, 12), step_ms=200.0)
+
+            async def client(number):
+                out = await room.ask(1 + number % 2, GenerationRequest(prompt_of(number, 4), 20, stall_s=3.0))
+                assert out.tokens == reference(prompt_of(number, 4), 20, LAYERS)
+
+            async with trio.open_nursery() as clients:
+                for number in range(6):
+                    clients.start_soon(client, number)
+
+    run(main)
+
+
 def test_many_keys_cannot_take_more_than_twice_the_places_and_the_owner_still_gets_in():
     places = RequestLimit(4)
     ranks = [places.take(f"key {number}", 100.0) for number in range(8)]

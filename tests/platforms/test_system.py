@@ -135,3 +135,17 @@ def test_a_child_gets_one_end_of_a_socketpair():
         assert system.socket_write(ours.fileno(), memoryview(b"rows")) == 4
         ours.close()
         assert child.stdout.read() == "b'rows'\n"
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no limit on descriptors")
+def test_a_daemon_raises_its_file_limit_and_its_workers_can_select_on_any_descriptor():
+    code = """
+import resource, select, socket
+resource.setrlimit(resource.RLIMIT_NOFILE, (256, 2000))
+system.prepare_daemon()
+ours, theirs = socket.socketpair()
+select.select([system.worker_socket(os.dup2(theirs.fileno(), 1500))], [], [], 0)
+print(system.open_file_limit())
+"""
+    with python(code) as child:
+        assert child.stdout.read() == "2000\n"

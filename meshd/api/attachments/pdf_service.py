@@ -15,6 +15,7 @@ import trio
 from meshd.api.attachments import pdf_reader
 from meshd.api.attachments.pdf_reader import PdfRequest, PdfText
 from meshd.api.http.budget import OWNER
+from meshd.config import DEFAULT_SESSIONS
 from meshd.errors import CallerError, NotReady
 from meshd.fair_queue import FairQueue
 from meshd.system.jobs import run_job
@@ -23,7 +24,8 @@ from meshd.vocabulary import MB
 
 # This is the time limit for extracting the text of one PDF.
 READ_TIMEOUT_S: Final = 60.0
-_MAX_QUEUED_PDFS: Final = 8
+# A guest gets half of the queue, which is a place for each of a model's running requests.
+_MAX_QUEUED_PDFS: Final = 2 * DEFAULT_SESSIONS
 _MAX_CACHE_BYTES: Final = 16 * MB
 _MAX_CACHED_FILES: Final = 256
 

@@ -55,7 +55,8 @@ class HttpLimits:
     """Resource limits and timeouts of the HTTP server.
 
     ``connections`` is the number of regular slots. Another ``reserve`` connections can wait for a slot or run a health
-    check, so a full node still reports liveness.
+    check, so a full node still reports liveness. Most slots are meant for queued requests, which are cheap. Other
+    requests, such as downloads, hold buffers, so guests share only ``unqueued`` connections for those.
 
     ``header_s`` limits reading a request head. A body gets ``body_s`` plus its transfer time at ``body_rate`` bytes per
     second. ``idle_s`` limits the time between requests, and ``write_s`` limits each blocked write. ``linger_s`` lets a
@@ -66,7 +67,8 @@ class HttpLimits:
     target_bytes: int = 8 * 1024
     body_bytes: int = 8 * MB
     all_bodies_bytes: int = 256 * MB
-    connections: int = 256
+    connections: int = 2048
+    unqueued: int = 256
     reserve: int = 256
     header_s: float = 10.0
     body_s: float = 15.0
@@ -75,6 +77,15 @@ class HttpLimits:
     write_s: float = 30.0
     linger_s: float = 2.0
     grace_s: float = 5.0
+
+    def within(self, open_files: int) -> HttpLimits:
+        """Return limits that leave a quarter of the process's ``open_files`` to links, workers and model files."""
+        scale = min(1.0, 0.75 * open_files / (self.connections + self.reserve))
+        return replace(self, connections=int(scale * self.connections), reserve=int(scale * self.reserve))
+
+    def guest_cost(self, *, queued: bool) -> int:
+        """Return how many of a guest's share of ``connections`` one request takes."""
+        return 1 if queued else max(1, self.connections // self.unqueued)
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
@@ -230,7 +241,7 @@ class RequestPlan:
 
     If ``body_bytes`` is None, the server's default limit applies. A ``health`` request is served even on a reserve
     slot. A ``live`` response never ends, so shutdown does not wait for it. ``recheck`` raises MeshdError if the client
-    is no longer authorised.
+    is no longer authorised. A ``queued`` request may wait in a model's queue.
     """
 
     body_bytes: int | None
@@ -239,6 +250,7 @@ class RequestPlan:
     live: bool = False
     tenant: str = OWNER
     recheck: Callable[[], None] | None = None
+    queued: bool = False
 
 
 class Application(Protocol):
@@ -289,7 +301,7 @@ class Connection:
         bodies: Budget,
         slots: Budget,
         *,
-        place: Callable[[], Awaitable[bool]] | None,
+        place: Callable[[Connection], Awaitable[bool]] | None,
         tls: TlsAcceptor | None = None,
         is_only_address: bool = False,
     ) -> None:
@@ -447,13 +459,13 @@ class Connection:
         self._for_owner = plan.tenant == OWNER
         with self._slots.share(plan.tenant) as slot, self._bodies.share(plan.tenant) as share:
             try:
-                slot.grow(0 if self._for_owner else 1)
+                slot.grow(0 if self._for_owner else self._limits.guest_cost(queued=plan.queued))
             except Busy:
                 if not plan.health:
                     raise
                 self.finish()
             if self._place is not None and self.crowded and not plan.health:
-                if not await self._place():
+                if not await self._place(self):
                     raise Busy("this node has no free connection now; health checks are still answered")
                 self.crowded = False
                 out.close = self._finishing

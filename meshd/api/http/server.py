@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
+from operator import itemgetter
 from typing import TYPE_CHECKING
 
 import trio
@@ -67,6 +68,43 @@ async def _bind(endpoint: Endpoint, flag: str) -> list[trio.SocketListener]:
         raise LocalError(f"cannot listen on {endpoint} ({flag}): {why}") from error
 
 
+class _Slots:
+    """At most ``limit`` connections, of which an idle or stalled one is evicted for a new one."""
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self.taken: set[Connection] = set()
+        # One scan finds the candidates for many evictions. Each is listed with the start of its wait, the oldest last.
+        self._evictable: list[tuple[float, Connection]] = []
+
+    def make_space(self) -> bool:
+        """Return whether a slot is free, after evicting the connection that has waited longest if necessary."""
+        if len(self.taken) < self._limit or self._evict_listed():
+            return True
+        now = trio.current_time()
+        found = ((each.waits_since, each) for each in self.taken if each.is_evictable(now))
+        self._evictable = sorted(found, key=itemgetter(0), reverse=True)
+        return self._evict_listed()
+
+    def release(self, connection: Connection) -> None:
+        self.taken.discard(connection)
+        if len(self._evictable) > len(self.taken):  # The list must not keep closed connections in memory.
+            self._evictable.clear()
+
+    def _evict_listed(self) -> bool:
+        while self._evictable:
+            since, connection = self._evictable.pop()
+            if (
+                connection in self.taken
+                and connection.waits_since == since
+                and connection.is_evictable(trio.current_time())
+            ):
+                self.taken.remove(connection)
+                connection.drop()
+                return True
+        return False
+
+
 class HttpServer:
     """Serves an application until `run` is cancelled or `shutdown` is called. With ``tls``, the listeners also accept HTTPS."""
 
@@ -87,6 +125,8 @@ class HttpServer:
         # Requests from the cluster's owner do not count against this connection quota.
         self._slots = Budget(self._limits.connections, "connections")
         self._connections: set[Connection] = set()
+        self._regular, self._reserve = _Slots(self._limits.connections), _Slots(self._limits.reserve)
+        self._placing = trio.Lock()
         self._accepting = trio.CancelScope()
         self._everything = trio.CancelScope()
         self.refused = 0
@@ -138,36 +178,22 @@ class HttpServer:
         for connection in self._connections:
             connection.finish(end_by)
 
-    def _try_acquire_slot(self) -> bool:
-        """Try to take a regular connection slot, evicting an idle or stalled connection if necessary."""
-        placed = [connection for connection in self._connections if not connection.crowded]
-        taken = sum(not connection.dropped for connection in placed)
-        return taken < self._limits.connections or self._evict_one(placed)
-
-    def _evict_one(self, among: Iterable[Connection]) -> bool:
-        """Evict the connection that has been idle or stalled the longest. Its client can reconnect."""
-        now = trio.current_time()
-        evictable = [connection for connection in among if connection.is_evictable(now)]
-        if evictable:
-            min(evictable, key=lambda connection: connection.waits_since).drop()
-        return bool(evictable)
-
-    async def _place(self) -> bool:
-        """Try to take a connection slot for a pending request, waiting briefly for an idle connection to become evictable."""
+    async def _place(self, connection: Connection) -> bool:
+        """Try to move a connection to a regular slot, waiting briefly for an idle connection to become evictable."""
         give_up = trio.current_time() + _SLOT_TIMEOUT_S
-        while not self._try_acquire_slot():
-            silent = any(connection.waits for connection in self._connections if not connection.crowded)
-            if not silent or trio.current_time() >= give_up:
-                return False
-            await trio.sleep(_POLL_S)
+        async with self._placing:
+            while not self._regular.make_space():
+                if trio.current_time() >= give_up or not any(each.waits for each in self._regular.taken):
+                    return False
+                await trio.sleep(_POLL_S)
+            self._reserve.release(connection)
+            self._regular.taken.add(connection)
         return True
 
     async def serve(self, stream: trio.SocketStream) -> None:
         """Serve one accepted connection, within the limits, and close it."""
-        crowded = not self._try_acquire_slot()
-        reserve = [connection for connection in self._connections if connection.crowded]
-        full = crowded and sum(not connection.dropped for connection in reserve) >= self._limits.reserve
-        if full and not self._evict_one(reserve):
+        crowded = not self._regular.make_space()
+        if crowded and not self._reserve.make_space():
             self.refused += 1
             await trio.aclose_forcefully(stream)
             return
@@ -183,6 +209,7 @@ class HttpServer:
             is_only_address=self._is_only_address,
         )
         self._connections.add(connection)
+        (self._reserve if crowded else self._regular).taken.add(connection)
         if self._accepting.cancel_called:  # This connection was accepted just before the shutdown.
             connection.finish(self._everything.deadline - ERROR_WRITE_S)
         try:
@@ -191,6 +218,8 @@ class HttpServer:
             _log.exception("a connection ended in an internal error")
         finally:
             self._connections.discard(connection)
+            self._regular.release(connection)
+            self._reserve.release(connection)
 
 
 class _Ready:

@@ -103,7 +103,7 @@ class EntryParts:
     roster: Roster
     served: ServedModel
     rng: random.Random
-    max_sessions: int
+    max_sessions: int | None
     drafts: Sequence[DraftSource]
     # This callback returns the context length that the model will have once its planned layer assignment is loaded.
     planned_context: Callable[[], int]

@@ -25,10 +25,17 @@ therefore cannot block other keys, and is not starved either.
 """
 
 
-class RequestLimit:
-    """Limits an entry node to ``most`` concurrent requests."""
+def has_slot(held: Counter[str], tenant: str, slots: int) -> bool:
+    """Return whether a tenant may start another request. ``held`` counts the slots that each tenant has taken."""
+    share = max(1, slots // len({tenant, *held}))
+    is_owed_one = held[tenant] < share and (tenant == OWNER or held.total() < 2 * slots)
+    return held.total() < slots or is_owed_one
 
-    def __init__(self, most: int) -> None:
+
+class RequestLimit:
+    """Limits an entry node to ``most`` concurrent requests. With None, it only ranks them."""
+
+    def __init__(self, most: int | None) -> None:
         self._most = most
         self._held: Counter[str] = Counter()
         self._arrival_us = 0
@@ -38,9 +45,8 @@ class RequestLimit:
 
     def take(self, tenant: str, wall_s: float) -> int:
         """Admit a request, and return its rank in the queues of the stages. Raises Busy."""
-        held, share = self._held[tenant], max(1, self._most // len({tenant, *self._held}))
-        beyond = held < share and (tenant == OWNER or len(self) < 2 * self._most)
-        if len(self) >= self._most and not beyond:
+        held = self._held[tenant]
+        if self._most is not None and not has_slot(self._held, tenant, self._most):
             raise Busy(
                 f"{len(self)} requests are running or queued on this node "
                 "(--max-sessions); try another node, or retry later"

@@ -168,8 +168,8 @@ class HopTable:
     """The table of all sessions' hops on this node.
 
     Before each message, the caller sets ``held``, ``spares`` (keyed by generation) and ``computing`` (the number of
-    sessions with a step in an engine). It sets ``engine_tick`` before each `Ask`. Beyond either limit, new sessions are
-    refused and running ones continue.
+    sessions with a step in an engine). It sets ``engine_tick`` before each `Ask`. Beyond either limit, running sessions
+    continue. New ones are told to wait if ``defers_sessions`` is set, and are refused otherwise.
     """
 
     def __init__(self, self_id: NodeId, *, max_sessions: int = 256, max_computing: int = 256) -> None:
@@ -178,6 +178,7 @@ class HopTable:
         self.spares: Mapping[int, HeldLayers] = {}
         self.engine_tick = 0
         self.computing = 0
+        self.defers_sessions = False
         # This callback returns how many positions a failover could restore from the replicated KV cache.
         self.copied: Callable[[SessionId, LayerRange], int] = lambda _session, _layers: 0
         # This callback requests more KV cache memory for a session of the given length, when the session would not fit
@@ -418,7 +419,8 @@ class HopTable:
         if state is None and not detail:
             freed = self._evict_or_preempt(step.session, step.plan.rank, now)
             why, detail = LossReason.FULL, self._crowded()
-        passing = why is LossReason.FULL and bool(detail and step.plan.rank) and step.end > step.plan.prompt_len
+        may_wait = self.defers_sessions or step.end > step.plan.prompt_len
+        passing = why is LossReason.FULL and bool(detail and step.plan.rank) and may_wait
         if not detail:
             why, detail = LossReason.FULL, self._too_long(step)
             passing = bool(detail) and self.reclaim(step.reserve_tokens)

@@ -20,6 +20,7 @@ import trio
 from meshd.chain.vision.cache import CachedImage, ImageCache
 from meshd.chain.vision.decoder import NEEDS_MEMORY
 from meshd.chain.vision.messages import KEEPALIVE_INTERVAL_S, BadPicture, Look, PictureFile, Seen, Unknown, Working
+from meshd.config import DEFAULT_SESSIONS
 from meshd.directory import Directory, Roster
 from meshd.errors import (
     BadFrame,
@@ -51,8 +52,9 @@ DECODE_TIMEOUT_S: Final = 30.0
 # Computing an image's embeddings may take this long, which allows for a large projector on a single-board computer.
 ENCODE_TIMEOUT_S: Final = 1800.0
 SILENCE_TIMEOUT_S: Final = 3.0  # A peer that is silent for this long during encoding counts as lost.
-# This limits the number of images in this node's encoding queue.
-MAX_JOBS: Final = 16
+# This limits the number of images in this node's encoding queue. A guest gets half, which is a place for each of a
+# model's running requests.
+MAX_JOBS: Final = 2 * DEFAULT_SESSIONS
 # One message may take this long to transfer, provided that the peer still answers pings.
 _TRANSFER_TIMEOUT_S: Final = 60.0 + MAX_IMAGE_BYTES / (256 << 10)
 # Expired images are removed from the cache at this interval.

@@ -129,11 +129,12 @@ class ModelHost:
             served=served,
             planner=planner,
             max_requests=config.max_sessions,
-            max_relayed=config.max_sessions,
+            max_relayed=config.sessions,
             drafts=self.drafts.sources,
             draft_estimate=self.drafts.draft_estimate,
             reclaim=self._reclaim,
-            max_computing=config.batch + config.max_queue,
+            max_computing=config.batch + config.queued_steps,
+            defers_sessions=config.max_sessions is None and config.max_queue is None,
             planned_context=lambda: planned_context(self),
         )
         copying = CopySettings(config.copy_mbit, keep_s=0.0 if config.prefix_cache_mb == 0 else config.prefix_cache_ttl)

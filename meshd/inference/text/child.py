@@ -21,8 +21,9 @@ from meshd.links.codec import unpack_untrusted
 from meshd.system.process import Child
 
 _START_TIMEOUT_S: Final = 60.0
-# A call raises Busy if this many calls are already queued for the child process.
-_MAX_WAITING: Final = 256
+# A call raises Busy if this many calls are already queued for the child process. The limit exceeds the number of
+# requests that a node accepts.
+_MAX_WAITING: Final = 2048
 # The tokenizer runs on one thread, because each extra thread would count against the child's memory limit.
 _ENVIRONMENT: Final = {"TOKENIZERS_PARALLELISM": "false"}
 
