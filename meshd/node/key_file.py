@@ -59,9 +59,10 @@ class KeyFileWatch:
     def _apply(self, text: str | None) -> None:
         keys: list[ApiKey] = []
         problems: list[str] = []
-        for number, line in user_text.entries(text or ""):
+        lines = list(user_text.entries(text or ""))
+        for number, line in lines:
             try:
-                keys.append(parse_key_line(line, f"{self._path} line {number}"))
+                keys += parse_key_line(line, f"{self._path} line {number}")
             except UsageError as error:
                 problems.append(error.message)
         self.keys = tuple(keys)
@@ -71,7 +72,7 @@ class KeyFileWatch:
         elif problems:
             self._warn(f"{problems[0]}; only the valid lines are in use")
         else:
-            self._log.emit("key", text=f"reloaded {self._path}: {len(keys)} accepted")
+            self._log.emit("key", text=f"reloaded {self._path}: {len(lines)} accepted")
 
     def _warn(self, text: str) -> None:
         self._log.emit("key", level="warning", text=text)

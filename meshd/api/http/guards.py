@@ -164,18 +164,23 @@ class ApiKey:
 
 def parse_key_file(text: str, source: str) -> list[ApiKey]:
     """Parse a key file of ``infer|read|admin KEY`` lines, skipping blank lines and comments. Raises UsageError."""
-    return [parse_key_line(line, f"{source} line {number}") for number, line in user_text.entries(text)]
+    return [key for number, line in user_text.entries(text) for key in parse_key_line(line, f"{source} line {number}")]
 
 
-def parse_key_line(line: str, where: str) -> ApiKey:
-    """Return the key on one line of a key file. Raises UsageError, whose message begins with ``where``."""
-    word, _, key = " ".join(line.split()).partition(" ")
-    rights = {"read": Right.READ, "infer": Right.INFER, "admin": Right.ADMIN}
-    if word not in rights or not key or any(char.isspace() for char in key):
+def parse_key_line(line: str, where: str) -> list[ApiKey]:
+    """Return the keys that one line of a key file admits. Raises UsageError, whose message begins with ``where``.
+
+    A key may contain ``#`` and quotes. A comment therefore starts only after the key and a space, and a quoted key is
+    valid both with and without its quotes.
+    """
+    word, key, comment = [*line.split(), "", "", ""][:3]
+    right = {"read": Right.READ, "infer": Right.INFER, "admin": Right.ADMIN}.get(word.lower())
+    if right is None or not key or (comment and not comment.startswith("#")):
         raise UsageError(f"{where}: expected 'infer KEY', 'read KEY' or 'admin KEY' (--api-key-file)")
-    if len(key) < 16:
+    spellings = [each for each in dict.fromkeys((key, user_text.unquoted(key))) if len(each) >= 16]
+    if not spellings:
         raise UsageError(f"{where}: a key shorter than 16 characters can be guessed (--api-key-file)")
-    return ApiKey.of(key, rights[word])
+    return [ApiKey.of(each, right) for each in spellings]
 
 
 @dataclass(frozen=True, slots=True)

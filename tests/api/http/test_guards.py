@@ -4,6 +4,8 @@ import base64
 from typing import Any
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from meshd.api.http.guards import Access, ApiKey, Guards, KeyRefused, Right, host_names, parse_key_file
 from meshd.api.http.message import Request
@@ -119,8 +121,28 @@ def test_each_key_is_a_tenant_of_its_own() -> None:
     assert not any(key in repr(KEYS) for key in (MESH, READ, INFER))
 
 
+@pytest.mark.parametrize("comment", ["", " # Ada's tablet", "\t#tablet", " #"])
+@pytest.mark.parametrize("quotes", ["", '""', "''", "\u201c\u201d"])
+def test_a_key_may_have_quotes_and_a_comment(quotes: str, comment: str) -> None:
+    access = Access(tuple(parse_key_file(f"infer {quotes[:1]}{INFER}{quotes[1:]}{comment}", "keys.txt")))
+    assert access.key_of(request(authorization=bearer(INFER))) == ApiKey.of(INFER, Right.INFER)
+
+
+@given(st.text("ab#'\"\\=", min_size=16, max_size=20))
+def test_any_word_is_a_key_exactly_as_written(key: str) -> None:
+    assert ApiKey.of(key, Right.READ) in parse_key_file(f"read {key}", "keys.txt")
+
+
+def test_quotes_do_not_admit_a_short_key() -> None:
+    assert ApiKey.of("a" * 15, Right.READ) not in parse_key_file(f"read '{'a' * 15}'", "keys.txt")
+
+
 @pytest.mark.parametrize(
-    "line", ["write abcdefghijklmnopqrst", "infer", "infer short", "infer two words here please", "x"]
+    "line",
+    [
+        *("write abcdefghijklmnopqrst", "infer", "infer short", "infer two words here please", "x"),
+        *("infer # abcdefghijklmnopqrst", "infer abcdefghijklmnopqrst tablet"),
+    ],
 )
 def test_a_wrong_line_in_a_key_file_is_named(line: str) -> None:
     with pytest.raises(UsageError, match=r"keys\.txt line 2.*--api-key-file"):
