@@ -123,6 +123,11 @@ def set_preset(store: ModelStore, name: str, files: str, preset: Preset) -> bool
     return True
 
 
+def stored_preset(store: ModelStore, name: str, files: str) -> Preset:
+    """Return the preset of a stored model name; an empty one if there is none."""
+    return preset_in(_readable(store), name, files)
+
+
 def save_presets(store: ModelStore, records: Iterable[PresetRecord]) -> None:
     """Save preset records in the store, and drop the records of deleted models. Raises StateError or StoreFull."""
     store.folder.make()

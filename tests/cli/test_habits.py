@@ -7,6 +7,7 @@ import pytest
 from meshd.chain.reuse import disk
 from meshd.chain.transcript import Transcript
 from meshd.models.download.pull import PullHooks, pull
+from meshd.models.presets import NO_PRESET, Preset, preset_in, read_presets, set_preset
 from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import LayerRange
 from tests.cli.models import running
@@ -98,6 +99,18 @@ def test_cp_shares_the_files_and_replaces_no_model(meshd, tmp_path):
     assert store.digests() == {**before, "bard": before["poet"]}
     meshd("rm", "poet")
     assert store.get("bard").open()
+
+
+def test_cp_without_a_node_copies_the_preset_of_its_source(meshd, tmp_path):
+    store = ModelStore.under(tmp_path / "one")
+    digest = pull(str(write_model(tmp_path / "poet")), store).spec.digest
+    rhymes = Preset(system="Rhyme.")
+    meshd("cp", "poet", "plain")
+    set_preset(store, "poet", digest, rhymes)
+    for source, preset in (("Poet:latest", rhymes), ("plain", NO_PRESET), ("poet", rhymes), (digest[:12], NO_PRESET)):
+        meshd("cp", source, "bard")
+        assert preset_in(read_presets(store), "bard", digest) == preset
+        meshd("rm", "bard")
 
 
 def test_plan_does_not_tell_a_device_without_layers_to_free_memory(meshd, monkeypatch):

@@ -14,7 +14,8 @@ from meshd.cli.shared.reports import listed_in
 from meshd.client import Client
 from meshd.errors import LocalError, UsageError
 from meshd.models.hash_model import is_hash_model
-from meshd.models.names import ascii_name, existing_spelling, find_model, without_host
+from meshd.models.names import ascii_name, existing_spelling, find_model, names_of_digest, without_host
+from meshd.models.presets import NO_PRESET, set_preset, stored_preset
 from meshd.models.storage.store import ModelStore
 
 
@@ -55,7 +56,7 @@ def _digests_in(client: Client) -> dict[str, str]:
 
 def _free_name(name: str, source: str, digests: Mapping[str, str]) -> str:
     """Return the name to use for the alias. Raises LocalError if it is already taken."""
-    meant = find_model(source, digests)
+    meant = find_model(source, digests) or next(iter(names_of_digest(source, digests)), None)
     taken = {digest for known, digest in digests.items() if known.lower() == name.lower()}
     if meant is not None and taken - {digests[meant]}:
         raise LocalError(f"{name} is another model: choose another name, or first delete it with `meshd rm {name}`")
@@ -67,9 +68,16 @@ def _free_name(name: str, source: str, digests: Mapping[str, str]) -> str:
 
 
 def _in_store(store: ModelStore, source: str, name: str) -> None:
+    """Add a name with the source's preset, as a running node does. A digest stands for the weights without a preset."""
     if "@" in source:
         raise UsageError(
             "a name that includes a precision (dtype) can only be saved by a "
             "running node: start the node with `meshd restart` first"
         )
-    store.prefer(name, store.get(source).spec.digest)
+    digests = store.digests()
+    of_weights = [] if find_model(source, digests) else names_of_digest(source, digests)
+    model = store.get(next(iter(of_weights), source))
+    digest = model.spec.digest
+    # The preset comes first, so that an interruption cannot leave the name with a deleted model's preset.
+    set_preset(store, name, digest, NO_PRESET if of_weights else stored_preset(store, model.name, digest))
+    store.prefer(name, digest)
