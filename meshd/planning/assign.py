@@ -90,7 +90,7 @@ _MAX_PARTITIONS_EVALUATED: Final = 6  # The full assignment is computed for only
 
 REASON_LABELS: Final = {
     "gap": "the first replica",
-    "thin": "too few replicas",
+    "thin": "a backup replica",
     "extra": "one more replica",
     "slow": "the slowest layers",
     "fast": "the fastest answer",

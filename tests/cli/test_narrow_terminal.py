@@ -48,7 +48,9 @@ def test_a_model_name_is_never_broken(shown, command, name, label):
 
 
 def test_a_plan_fits(shown):
-    assert "the first replica" in shown("plan", "hash:80", "--nodes", "4000,4000,4000")
+    text = shown("plan", "hash:80", "--nodes", "4000,4000,4000")
+    assert "the first replica" in text
+    assert max(map(len, text.splitlines())) <= 80
 
 
 def test_a_benchmark_fits(shown):

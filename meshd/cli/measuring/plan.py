@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
@@ -51,6 +52,7 @@ EXIT_FULLY_REPLICATED = (
 )
 # This is the width of the plan's table, excluding the node names and the layer chart.
 _TEXT_COLUMNS = 52
+_MAX_COLUMNS = 100  # A plan is at most this wide, even in a pipe or a wider terminal.
 # `meshd elect` uses this placeholder id for the hypothetical additional device.
 _NEW_DEVICE_ID = NodeId("f" * 32)
 
@@ -218,9 +220,9 @@ def plan(
         _draw(spec, found, names, with_q8)
         if found.covered:
             faster = faster_settings(pace, settings, lambda other: pace_of(planned(replace(room, settings=other))))
-            typer.echo("\n".join(pace.lines() + faster))
+            _say(*pace.lines(), *faster)
         if failure:
-            typer.echo("\n".join(failure.lines()))
+            _say(*failure.lines())
         _print_draft(small, found, names)
         _print_gains(found, more, speedup)
     if not found.covered:
@@ -234,6 +236,7 @@ def _rooms_and_names(
     if seen is None:
         rooms = [Room.of_sizes(capacities, ElectionSettings(kv_reserve=0.0))] * len(models)
         return rooms, [str(number) for number in range(1, len(capacities) + 1)]
+    _note_other_models(seen, models)
     rooms = rooms_for(models, seen, here)
     return rooms, [seen.name(device.node_id) for device in rooms[0].devices]
 
@@ -282,13 +285,32 @@ def _context_with_q8(
     return in_q8.context if in_q8.covered and in_q8.context > found.context else None
 
 
+def _say(*lines: str, err: bool = False) -> None:
+    """Print lines that are wrapped to the plan's width, with a hanging indent. A quoted command is never broken."""
+    width = min(console.width, _MAX_COLUMNS)
+    for line in lines:
+        indent = " " * (len(line) - len(line.lstrip()) + 2)
+        glued = re.sub(r"`[^`]*`", lambda command: command[0].replace(" ", "\0"), line)
+        text = textwrap.fill(glued, width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
+        typer.echo(text.replace("\0", " "), err=err)
+
+
+def _note_other_models(seen: SeenRoom, models: Sequence[LocalModel]) -> None:
+    planned = {local.spec.digest for local in models}
+    loaded = (each for peer in seen.peers.present for each in peer.models if each.layers or each.loading)
+    if others := sorted({each.model for each in loaded if each.digest not in planned}):
+        _say(
+            f"this plan ignores the memory of other loaded models ({', '.join(others)}); "
+            "name them too, to plan them together",
+            err=True,
+        )
+
+
 def _print_heading(without: int | None, *, is_of_room: bool) -> None:
     if is_of_room:
-        typer.echo(
-            "this is a new plan, not the current placement: `meshd hive` shows which device holds which layers now"
-        )
+        _say("this is a new plan, not the current placement: `meshd hive` shows where the layers are now")
     if without is not None:
-        typer.echo(f"without node {without}, before other nodes take over its layers:")
+        _say(f"without node {without}, before other nodes take over its layers:")
 
 
 def _print_draft(draft: Footprint | None, found: RoomPlan, names: Sequence[str]) -> None:
@@ -296,9 +318,9 @@ def _print_draft(draft: Footprint | None, found: RoomPlan, names: Sequence[str])
         return
     name = draft.spec.name
     if places := [f"{names[seat.index]} ({seat.draft_mb:.0f} MB)" for seat in found.seats if seat.draft_mb]:
-        typer.echo(f"the draft model {name}, which speeds up generation, would be loaded on: {', '.join(places)}")
+        _say(f"the draft model {name}, which speeds up generation, would be loaded on: {', '.join(places)}")
     else:
-        typer.echo(
+        _say(
             f"no node has memory left for the draft model {name} (an optional small model "
             "that speeds up generation); the main model would run without it"
         )
@@ -308,9 +330,9 @@ def _print_gains(now: RoomPlan, then: RoomPlan | None, speedup: Speedup | None) 
     if then is None:
         return
     if gain := _gain(now, then):
-        typer.echo(f"one more device of {then.seats[-1].capacity_mb:g} MB would give {gain}")
+        _say(f"one more device of {then.seats[-1].capacity_mb:g} MB would give {gain}")
     if now.covered and not now.uses_gpus:  # With GPUs, the speed-up would depend on the new device's GPU.
-        typer.echo("\n  ".join(["speed with one more device:", *speed.words(speedup)]))
+        _say("speed with one more device:", *(f"  {line}" for line in speed.words(speedup)))
 
 
 def _gain(now: RoomPlan, then: RoomPlan) -> str:
@@ -333,7 +355,7 @@ def _local(
         spec, store = ensure(name, state)
         local = LocalModel(spec) if store is None else LocalModel.stored(ModelStore(store).get(spec.name))
     if note := cut_note(local.spec, local.stride):
-        typer.echo(note, err=as_json)
+        _say(note, err=as_json)
     return local
 
 
@@ -481,7 +503,7 @@ def _draw(spec: ModelSpec, found: RoomPlan, names: Sequence[str], with_q8: int |
     table = Table(box=None, pad_edge=False)
     for heading in ("node", "MB", "layers", "weights", "why", ""):
         table.add_column(heading)
-    free_columns = console.width - _TEXT_COLUMNS - max(map(len, ["node", *names]))
+    free_columns = min(console.width, _MAX_COLUMNS) - _TEXT_COLUMNS - max(map(len, ["node", *names]))
     width = min(60, spec.num_layers, max(free_columns, 0))
     for seat in found.seats:
         bar = ""
@@ -499,16 +521,16 @@ def _draw(spec: ModelSpec, found: RoomPlan, names: Sequence[str], with_q8: int |
     console.print(table)
     for seat in found.seats:
         if len(seat.placement) > 1:
-            typer.echo(f"on {names[seat.index]}, about:")
+            _say(f"on {names[seat.index]}, about:")
             for share in seat.placement:
-                typer.echo(f"  {share.device}: {share.weights_mb} MB, {share.holds}")
+                _say(f"  {share.device}: {share.weights_mb} MB, {share.holds}")
     if found.covered:
         in_q8 = ", with the KV cache in q8" if kv_type_of(spec) == Q8 else ""
-        typer.echo(f"context: {found.context} of {spec.context} tokens{in_q8}")
+        _say(f"context: {found.context} of {spec.context} tokens{in_q8}")
     if with_q8:
-        typer.echo(
+        _say(
             "storing the context (KV cache) in 8 bits would raise the context length "
             f"to {with_q8} tokens: `meshd run {spec.name} --kv-type q8`"
         )
     if found.single:
-        typer.echo("only one replica: " + ", ".join(map(str, found.single)))
+        _say("only one replica: " + ", ".join(map(str, found.single)))

@@ -17,6 +17,7 @@ from meshd.planning.capacity import lane_budget, weight_budget
 from meshd.planning.settings import ElectionSettings
 from meshd.status.documents import PeerEntry
 from meshd.status.reader import read
+from tests.api.rig import Rig, served
 from tests.models.checkpoints import write_model
 from tests.status.doctor.documents import peer
 
@@ -60,7 +61,10 @@ def test_a_short_context_comes_with_what_q8_would_give(monkeypatch, capsys) -> N
 
     f16, q8 = (json.loads(plan("--json", "--kv-type", word)) for word in ("f16", "Q8_0"))
     assert f16["context_with_q8"] == q8["context_length"] >= 1.85 * f16["context_length"]
-    assert f"would raise the context length to {q8['context_length']} tokens: `meshd run m --kv-type q8`" in plan()
+    assert (
+        f"would raise the context length to {q8['context_length']} tokens: `meshd run m --kv-type q8`"
+        in plan().replace("\n  ", " ")
+    )
     assert "would raise the context length to" not in plan("--kv-type", "q8")
 
 
@@ -127,9 +131,22 @@ def test_a_plan_says_what_speed_one_more_device_would_bring(capsys: pytest.Captu
     assert run(["plan", "hash:10", "--nodes", "2000"]) == 0
     assert (
         "a single response: up to 1.35 times as fast, if a small draft model predicts 70 % of the tokens correctly"
-        in capsys.readouterr().out
+        in " ".join(capsys.readouterr().out.split())
     )
     assert run(["plan", "hash:10", "--nodes", "2000,2000", "--speeds", "1,3", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["one_more_device"]["prompt"] == pytest.approx(7 / 4)
     assert run(["plan", "hash:10", "--nodes", "600,600"]) == 0
     assert "a single response: no faster" in capsys.readouterr().out
+
+
+def test_a_plan_with_two_replicas_has_short_lines_and_no_complaint(capsys) -> None:
+    assert run(["plan", "hash:80", "--nodes", "4000,4000,4000,4000"]) == 0
+    text = capsys.readouterr().out
+    assert "too few" not in text
+    assert max(map(len, text.splitlines())) <= 100
+
+
+def test_a_plan_names_the_loaded_models_that_it_ignores(tmp_path, capsys) -> None:
+    with served(Rig()) as url:
+        assert run(["plan", "hash:2", "--url", url, "--state-dir", str(tmp_path)]) == 0
+    assert "ignores the memory of other loaded models (tiny)" in capsys.readouterr().err

@@ -47,7 +47,7 @@ def test_a_pc_is_limited_by_the_experts_in_its_ram(planned):
     text = planned(n1=PC)
     assert (found["one_more_device"], "speed with one more" in text) == (None, False)
     assert "limited by the RAM of node n1" in text
-    assert "without experts, the head\n  cpu: " in text
+    assert "without experts, the head\n  cpu: " in text.replace("\n    ", " ")
 
 
 def test_described_devices_are_judged_by_this_one_and_the_plan_says_so(planned):
