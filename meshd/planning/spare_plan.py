@@ -15,8 +15,10 @@ layers in memory and never the reverse, so a spare never displaces a replica.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
+
+from msgspec import structs
 
 from meshd.directory import Directory
 from meshd.models.sizes.experts import read_bytes
@@ -132,6 +134,18 @@ def layers_without_spare(
         part for node in nodes for layers in plan[node.node_id] for part in missing(filter(None, [node.held]), layers)
     ]
     return absent(lacking_a_replica(nodes, sizes.num_layers, keeper), spared)
+
+
+def lacks_space(sizes: Sizes, nodes: Sequence[SpareNode], keeper: NodeId, layers: Sequence[LayerRange]) -> bool:
+    """Return whether ``keeper`` would get a spare of some of these ``layers`` if its disk had space for every spare."""
+    ample_mb = 2 * MAX_SPARES * sizes.spec.stored_bytes(sizes.spec.whole) // MB + 1
+    enlarged = [
+        replace(node, disk=structs.replace(node.disk, room_mb=ample_mb))
+        if node.disk and node.node_id == keeper
+        else node
+        for node in nodes
+    ]
+    return any(spare.within(each) for spare in plan_spares(sizes, enlarged).get(keeper, ()) for each in layers)
 
 
 def _cover_unheld_layers(sizes: Sizes, nodes: Sequence[SpareNode], plan: dict[NodeId, list[LayerRange]]) -> None:

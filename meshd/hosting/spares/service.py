@@ -39,6 +39,7 @@ from meshd.planning.spare_plan import (
     SpareNode,
     disks_have_all,
     lacking_a_replica,
+    lacks_space,
     layers_without_spare,
     plan_spares,
     slowest_bytes_per_s,
@@ -312,10 +313,13 @@ class SpareService:
         reason = None
         words = ""
         if wanted and self._served.engine is not None:
-            me = self._roster.directory.me
-            is_planned_with = self._disk is not None and me is not None and me.advert.offer.spare_disk is not None
+            may_add = self._disk is not None and len(self._spares) < MAX_SPARES
             reason = NoSpare.FAILED if trio.current_time() < self._pause.until else self._obstacle(wanted[0])
-            if reason is None and is_planned_with and len(self._spares) < MAX_SPARES:
+            if (
+                reason is None
+                and may_add
+                and lacks_space(self._sizes, self._planned_for[0], self._roster.self_id, wanted)
+            ):
                 reason, words = self._store.shortage(use)
         what = f"layers {format_ranges(wanted)} of {self._local.spec.name}"
         self.warnings = [f"{what} have no spare here: {words}"] if words else []

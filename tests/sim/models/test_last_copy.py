@@ -241,3 +241,14 @@ async def test_the_hive_tells_a_coming_spare_from_none_and_says_why(script):
     script.disk_mb[other.name] = 12
     await script.until(lambda: other.spares)
     assert "no_spare" not in await call(other, "/mesh/hive")
+
+
+@story
+async def test_an_ample_disk_is_not_blamed_while_a_node_drains(script):
+    devices = await halves(script)
+    for device in devices:
+        await administer(device, "drain")
+        for _ in range(20):
+            await trio.sleep(0.5)
+            assert "MB for spares" not in str([(await call(each, "/status"))["warnings"] for each in devices])
+        await administer(device, "resume")
