@@ -10,7 +10,8 @@ import os
 import sys
 from typing import Any
 
-from meshd.inference.llama_engine.location import library_folder, loading_folder
+from meshd.inference.llama_engine.devices import preload_libraries
+from meshd.inference.llama_engine.location import library_folder
 
 
 def import_bound(module: str, variable: str) -> Any:
@@ -19,7 +20,7 @@ def import_bound(module: str, variable: str) -> Any:
     The variable is set only during the import. Otherwise a child process would treat it as a user override, and keep
     using the old library after an upgrade.
     """
-    folder = loading_folder() if library_folder() else None
+    folder = preload_libraries() if library_folder() else None
     if folder is None or os.environ.get(variable):
         return importlib.import_module(module)
     os.environ[variable] = str(folder)

@@ -19,7 +19,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.location import blocked_by_windows, library_file, library_folder, loading_folder
+from meshd.inference.llama_engine.location import (
+    LOAD_ORDER_FILE,
+    blocked_by_windows,
+    library_file,
+    library_folder,
+    loading_folder,
+)
 from meshd.system import nvml
 from meshd.system.device import Gpu
 
@@ -27,6 +33,8 @@ _CPU, _DEDICATED, _INTEGRATED = 0, 1, 2  # These are values of ``ggml_backend_de
 _MAPS_HOST_MEMORY: Final = 2  # This is the index of ``buffer_from_host_ptr`` in ``ggml_backend_dev_caps``.
 _WARNING_LOG_LEVELS: Final = (3, 4)  # These are the ``ggml_log_level`` values for warnings and errors.
 _BACKENDS: Final = {"mtl": "mps", "metal": "mps"}  # This maps llama.cpp's backend names to those of ``--device``.
+_CPU_LIBRARIES: Final = frozenset({"base", "cpu", "blas", "rpc"})  # These parts of ggml drive no GPU.
+UNLOADABLE: Final = "does not load"  # These words mark the line about a GPU backend that cannot be loaded.
 _FEATURES: Final = (
     # Each entry has the Linux CPU flags, llama.cpp's name for the feature, and the cost of building without it.
     ({"avx2"}, "AVX2", "responses take several times as long"),
@@ -58,15 +66,42 @@ class _Properties(ctypes.Structure):
 
 @functools.cache
 def shared_library(name: str) -> ctypes.CDLL:
-    """Load one of llama.cpp's shared libraries.
+    """Load one of llama.cpp's shared libraries."""
+    return ctypes.CDLL(str(_linked_file(preload_libraries(), name)))
+
+
+def preload_libraries() -> Path:
+    """Load llama.cpp's libraries by path and in dependency order, and return their folder. Raises OSError.
+
+    The dynamic linker would prefer another llama.cpp in LD_LIBRARY_PATH, or in the original folder of a copied build.
+    But it does not search for a library that is already loaded.
+    """
+    folder = loading_folder()
+    for path in _load_order(folder):
+        ctypes.CDLL(str(path))
+    return folder
+
+
+def _load_order(folder: Path) -> list[Path]:
+    if (folder / LOAD_ORDER_FILE).exists():
+        return [folder / name for name in (folder / LOAD_ORDER_FILE).read_text(encoding="utf-8").split()]
+    base, ggml, llama = (_linked_file(folder, name) for name in ("ggml-base", "ggml", "llama"))
+    if ".so" not in ggml.suffixes or not ggml.exists():
+        return []
+    # ggml's file names the backends that it links to. The others are loaded by path when they are needed.
+    linked = (folder / name.decode() for name in re.findall(rb"libggml-[\w-]+\.so[.\d]*", ggml.read_bytes()))
+    return [path for path in (base, *linked, ggml, llama) if path.exists()]
+
+
+def _linked_file(folder: Path, name: str) -> Path:
+    """Return the path of one of llama.cpp's shared libraries.
 
     A wheel contains copies instead of symlinks, and each copy would have its own global state. The ggml libraries are
     therefore opened by the versioned file names that llama.cpp itself uses.
     """
-    folder = loading_folder()
     versioned = [*folder.glob(f"lib{name}.so.?"), *folder.glob(f"lib{name}.?.dylib")]
     is_linked = name.startswith("ggml") and len(versioned) == 1
-    return ctypes.CDLL(str(versioned[0] if is_linked else library_file(folder, name)))
+    return versioned[0] if is_linked else library_file(folder, name)
 
 
 def library_version() -> str:
@@ -138,6 +173,17 @@ def _load_gpu_backends() -> None:
     backend_call("load_all_from_path", None, os.fsencode(loading_folder()))
 
 
+def _backend_faults() -> Iterator[str]:
+    """Yield why each GPU backend in llama.cpp's folder cannot be loaded. llama.cpp skips such a backend silently."""
+    for path in sorted(loading_folder().iterdir()):
+        found = re.fullmatch(r"(?:lib)?ggml-([a-z]+)[\w-]*\.(so|dll)", path.name)
+        if found and found[1] not in _CPU_LIBRARIES:
+            try:
+                ctypes.CDLL(str(path), winmode=0)  # With this mode, Windows finds the same dependencies as for ggml.
+            except OSError as error:
+                yield f"{path.name} {UNLOADABLE}: {str(error).replace(str(path), path.name)}"
+
+
 def processor() -> ctypes.c_void_p:
     """Return the ggml device handle of the CPU. Raises EngineFailed."""
     load_backends()
@@ -167,7 +213,7 @@ def llama_may_have_gpus() -> bool:
         backends = {found[1] for path in folder.iterdir() if (found := re.search(r"ggml-([a-z]+)", path.name))}
     except OSError:
         return True
-    return "cpu" not in backends or not backends <= {"base", "cpu", "blas", "rpc"}
+    return "cpu" not in backends or not backends <= _CPU_LIBRARIES
 
 
 def backend_call(name: str, result: Any, *arguments: Any) -> Any:
@@ -237,4 +283,5 @@ def unused_features(system_info: str, features: Collection[str]) -> list[str]:
 if __name__ == "__main__":
     log_only_warnings()
     found = [asdict(gpu) for gpu, _ in gpus()]
+    sys.stderr.writelines(f"\n{fault}\n" for fault in _backend_faults())
     sys.stdout.write(f"\n{json.dumps(found)}\n")  # The JSON gets its own line, because a driver may print too.

@@ -127,18 +127,9 @@ def library_folder() -> Path | None:
 
 @functools.cache
 def loading_folder() -> Path:
-    """Return the folder from which this process loads llama.cpp, even if another is installed later. Raises OSError.
-
-    The libraries of a copied build still search for each other in their original folder. They are therefore loaded
-    here in dependency order, because the dynamic linker does not search for a library that is already loaded.
-    """
-    import ctypes  # noqa: PLC0415 - The fleet's agent imports this module under Pythons that may lack ctypes.
-
+    """Return the folder from which this process loads llama.cpp, even if another is installed later. Raises OSError."""
     if (folder := library_folder()) is None:
         raise FileNotFoundError("llama.cpp is not installed here: run `meshd install`")
-    if (folder / LOAD_ORDER_FILE).exists():
-        for name in (folder / LOAD_ORDER_FILE).read_text(encoding="utf-8").split():
-            ctypes.CDLL(str(folder / name))
     return folder
 
 
