@@ -30,6 +30,11 @@ ORIGIN_FILE: Final = "origin.json"  # This file records which `Archive` a folder
 TEST_LOAD_ARGS: Final = ("-P", "-m", "meshd.install.trial")  # These Python arguments test-load the library in a folder.
 # A test load of a llama.cpp build times out after this long. The test of each GPU has its own shorter timeout.
 TRIAL_LOAD_S: Final = 900.0
+# These words begin a device's refusal of another device's llama.cpp. An upgrade then continues without that library.
+GPU_LOSS: Final = "it would lose its GPU"
+# Each of these ROCm libraries reads its GPU kernels from the folder NAME/library beside it.
+LIBRARIES_WITH_DATA: Final = ("rocblas", "hipblaslt")
+_DATA_FILE: Final = re.compile(rf"(?:^|/)(({'|'.join(LIBRARIES_WITH_DATA)})/library(/\w[\w.+-]*)+)\Z")
 
 # Only the libraries and their licences are unpacked, not the command-line tools and their helper libraries.
 _UNPACKED_FILES: Final = re.compile(
@@ -292,13 +297,24 @@ def read_trial(done: CommandResult, folder: Path) -> Trial:
     raise TrialFailed(f"its trial load fails: {cause}")
 
 
+def gpu_loss_in(failure: str) -> str:
+    """Return the part of an installation's error that refuses a llama.cpp for losing the GPU, or ""."""
+    return "".join(failure.partition(GPU_LOSS)[1:])
+
+
 def unpack(archive: Path, folder: Path) -> None:
-    """Extract an archive's libraries into ``folder``, flattening their paths. Raises InstallFailed, OSError."""
+    """Extract an archive's libraries into ``folder``, flattening all paths but those of ROCm's data.
+
+    Raises InstallFailed, OSError.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     try:
         for path, content in _members(archive):
             name = path.rpartition("/")[2]
-            if name != LOAD_ORDER_FILE and not _UNPACKED_FILES.fullmatch(name):
+            if data := _DATA_FILE.search(path):
+                name = data[1]
+                (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            elif name != LOAD_ORDER_FILE and not _UNPACKED_FILES.fullmatch(name):
                 continue
             (folder / name).unlink(missing_ok=True)
             if not isinstance(content, str):

@@ -11,6 +11,7 @@ import hashlib
 import json
 import os
 import shutil
+from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 from typing import Final
@@ -18,7 +19,7 @@ from typing import Final
 from meshd import system
 from meshd.inference.llama_engine import location
 from meshd.install import archives, llama, local_build, release_hashes
-from meshd.install.archives import Archive
+from meshd.install.archives import Archive, Trial
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.decoder import decode
 from meshd.install.downloads import Downloads
@@ -62,7 +63,12 @@ def resolve(given: str) -> LlamaChoice:
         release = release_hashes.published(given)
         return PINNED if release.name == location.RELEASE else release
     folder = Path(given).expanduser().absolute()
-    return _carried(folder) if (folder / CARRIED_FILE).exists() else _packed(folder)
+    return _carried(folder) if is_carried(given) else _packed(folder)
+
+
+def is_carried(given: str) -> bool:
+    """Return whether a value of ``--llama`` is another device's choice, as `carry` writes it."""
+    return (Path(given).expanduser() / CARRIED_FILE).exists()
 
 
 def carry(choice: LlamaChoice, folder: Path) -> Path:
@@ -99,11 +105,18 @@ def _packed(folder: Path) -> LlamaChoice:
     return LlamaChoice(name, {name: sha256}, BuildTarget(machine.system, machine.arch, features))
 
 
-def install(choice: LlamaChoice, archive: Archive, *, bindings: Path | None = None, openmp: Path | None = None) -> None:
+def install(
+    choice: LlamaChoice,
+    archive: Archive,
+    *,
+    bindings: Path | None,
+    openmp: Path | None,
+    accept: Callable[[Trial], None],
+) -> None:
     """Check an archive that is in `downloads`, and make it this device's llama.cpp."""
     folder = _home() / archive.files[0].sha256[:16]
-    llama.unpack_checked(archive, downloads(), folder, bindings=bindings, openmp=openmp)
-    for path in folder.iterdir():
+    llama.unpack_checked(archive, downloads(), folder, bindings=bindings, openmp=openmp, accept=accept)
+    for path in folder.rglob("*"):
         if path.is_file():
             system.flush(path)
     record(choice, folder)

@@ -25,7 +25,7 @@ from meshd.config import Config
 from meshd.inference.engines import ENGINES, forget_installed
 from meshd.inference.llama_engine import location
 from meshd.install import archives, chosen_llama, failed_trials, llama, offer, wheel
-from meshd.install.archives import Archive, Download, TrialFailed
+from meshd.install.archives import GPU_LOSS, Archive, Download, Trial, TrialFailed
 from meshd.install.bootstrap import (
     NO_AUTO_INSTALL_FILE,
     OFFER_PATH,
@@ -215,7 +215,7 @@ def _invited_methods(sources: LlamaSources) -> list[_InstallMethod]:
     if not sources.allows_upgrades:
         note(f"{lack}, because this device does not allow upgrades; `meshd install gguf --llama` installs another")
         return []
-    return [_InstallMethod("llama", lack, partial(_chosen_llama, offered.choice, sources, offered))]
+    return [_InstallMethod("llama", lack, partial(_chosen_llama, offered.choice, sources, offered, is_carried=True))]
 
 
 def _first_that_works(ways: list[_InstallMethod]) -> InstalledEngine:
@@ -286,7 +286,8 @@ def _switch_llama(given: str, sources: LlamaSources) -> InstalledEngine:
         chosen_llama.record(PINNED, None)
         return InstalledEngine("gguf", f"{location.RELEASE}, the pinned release")
     lack = f"llama.cpp {chosen.name} is refused, and nothing has changed"
-    added = _first_that_works([_InstallMethod("llama", lack, partial(_chosen_llama, chosen, sources))])
+    attempt = partial(_chosen_llama, chosen, sources, is_carried=chosen_llama.is_carried(given))
+    added = _first_that_works([_InstallMethod("llama", lack, attempt)])
     if not added.how:  # A repeated choice is recorded too, because the node's overlay may hold another.
         chosen_llama.record(chosen, location.chosen_folder())
     return InstalledEngine("gguf", added.how or chosen.name)
@@ -305,9 +306,12 @@ def _add_reference(sources: LlamaSources) -> None:
 
 
 def _chosen_llama(
-    chosen: LlamaChoice, sources: LlamaSources, offered: offer.LlamaOffer | None = None
+    chosen: LlamaChoice, sources: LlamaSources, offered: offer.LlamaOffer | None = None, *, is_carried: bool = False
 ) -> InstalledEngine:
-    """Install the best archive of a chosen llama.cpp, unless it is installed and works."""
+    """Install the best archive of a chosen llama.cpp, unless it is installed and works.
+
+    ``is_carried`` means that the choice was made on another device.
+    """
     gpus = _working_gpus(location.library_folder()) if chosen == chosen_llama.current() else None
     wanted = sources.candidates(chosen)
     if gpus is not None:
@@ -315,11 +319,38 @@ def _chosen_llama(
     elif misfit := chosen.misfit(archives.this_platform(), archives.cpu_features()):
         raise InstallFailed(misfit)
     supply = _LibraryInstaller(sources, chosen_llama.downloads())
-    how, reasons = _first_library([(each.name, partial(supply.chosen, chosen, each, offered)) for each in wanted])
+    accept = partial(_check_gpu_loss, chosen, sources, refuses=is_carried)
+    attempt = partial(supply.chosen, chosen, offered=offered, accept=accept)
+    how, reasons = _first_library([(each.name, partial(attempt, each)) for each in wanted])
     if not how and gpus is None:
         raise InstallFailed("; ".join(reasons).removeprefix(f"{chosen.name}: "))
     _add_reference(sources)
     return _report_skipped(reasons, InstalledEngine("gguf", how))
+
+
+def _check_gpu_loss(chosen: LlamaChoice, sources: LlamaSources, trial: Trial, *, refuses: bool) -> None:
+    """Warn about the GPU faults of a new library. If it ``refuses``, raise InstallFailed instead of losing the GPU."""
+    if not sources.gpu:
+        return
+    if trial.gpus or not _has_gpu_without(chosen, sources):
+        for fault in trial.faults:
+            note(f"warning: with llama.cpp {chosen.name}, {fault}")
+        return
+    cause = "; ".join(trial.faults) or "the library finds no GPU"
+    if refuses:
+        raise InstallFailed(f"{GPU_LOSS} ({cause}); run `meshd install gguf --llama` on that device to choose a build")
+    note(f"warning: this device loses its GPU: {cause}; `meshd install gguf --llama pinned` returns to the pin")
+
+
+def _has_gpu_without(chosen: LlamaChoice, sources: LlamaSources) -> bool:
+    """Return whether a GPU works with the installed library, or on a new device is expected to work with the pin."""
+    if (folder := location.library_folder()) is None:
+        # If the GPU archives of another release have just failed, those of the pin are unlikely to work.
+        return chosen.target is not None and any(each.gpu and not known_obstacle(each) for each in sources.candidates())
+    try:
+        return llama.try_library(folder, bindings=False, kind="unpinned").gpus > 0
+    except TrialFailed:
+        return False
 
 
 def _compiled_llama() -> InstalledEngine:
@@ -420,7 +451,9 @@ class _LibraryInstaller:
             llama.install_archive(hashed)
         return f"from {archive.name}"
 
-    def chosen(self, chosen: LlamaChoice, archive: Archive, offered: offer.LlamaOffer | None) -> str:
+    def chosen(
+        self, chosen: LlamaChoice, archive: Archive, offered: offer.LlamaOffer | None, accept: Callable[[Trial], None]
+    ) -> str:
         """Install an archive of a chosen llama.cpp, and return where it came from."""
         if not archive.is_pinned:
             raise InstallFailed("the release has no such archive with a published hash")
@@ -432,7 +465,7 @@ class _LibraryInstaller:
             if offered and offered.version == llama.VERSION and not offered.features:
                 with contextlib.suppress(InstallFailed):  # The package index has both too.
                     bindings, openmp = self._offered_dependencies(offered, place)
-            chosen_llama.install(chosen, archive, bindings=bindings, openmp=openmp)
+            chosen_llama.install(chosen, archive, bindings=bindings, openmp=openmp, accept=accept)
         return chosen.name if chosen.target else f"from {archive.name}"
 
     def _download_chosen(self, chosen: LlamaChoice, file: Download) -> None:

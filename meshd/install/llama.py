@@ -13,7 +13,7 @@ import shutil
 import sys
 import tarfile
 import zipfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib import metadata
 from pathlib import Path
 from typing import Final, Literal, TypeAlias
@@ -96,11 +96,18 @@ def install_archive(archive: Archive, *, bindings: Path | None = None, openmp: P
 
 
 def unpack_checked(
-    archive: Archive, cache: Downloads, target: Path, *, bindings: Path | None, openmp: Path | None
+    archive: Archive,
+    cache: Downloads,
+    target: Path,
+    *,
+    bindings: Path | None,
+    openmp: Path | None,
+    accept: Callable[[Trial], None] = lambda _trial: None,
 ) -> None:
     """Unpack an archive from ``cache``, and move it to ``target`` if it passes its test load.
 
-    ``bindings`` is a wheel of the Python bindings. By default they come from the package index.
+    ``bindings`` is a wheel of the Python bindings. By default they come from the package index. ``accept`` may
+    refuse the result of the test load, by raising InstallFailed.
     """
     kind = _kind_of(archive) if target == location.unpacked_folder() else "unpinned"
     with scratch() as place:
@@ -110,6 +117,7 @@ def unpack_checked(
         trial = _try_with_openmp(folder, openmp, kind)
         if archive.gpu:
             trial.require_gpu()
+        accept(trial)
         replaces_compiled = target == location.unpacked_folder() and location.compiled_folder()
         if not has_bindings() or replaces_compiled:
             _install_bindings(bindings)

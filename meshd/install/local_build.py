@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from meshd.inference.llama_engine.location import LOAD_ORDER_FILE
+from meshd.install.archives import LIBRARIES_WITH_DATA
 from meshd.install.bootstrap import InstallFailed, architecture
 
 # These folders hold libllama in an archive, a CMake build tree, a checkout or a package manager's prefix.
@@ -48,7 +49,7 @@ def pack(folder: Path, archive: Path) -> list[str]:
     if ggml is None:
         raise InstallFailed(f"{home} has llama.cpp, but not ggml's shared libraries")
     ggml_home = ggml.resolve().parent
-    build = _Build((home, ggml_home))
+    build = _Build((home, ggml_home, *_cuda_folders(home)))
     build.add(llama)
     load_order = [name for name in build.files if _part_of(name)]
     for path in filter(None, (ggml, _find("mtmd", [home.glob("*mtmd.*")]), *_backends(ggml_home))):
@@ -56,6 +57,22 @@ def pack(folder: Path, archive: Path) -> list[str]:
     build.files |= {path.name: path for path in sorted(ggml_home.glob("*.metal*"))}
     build.write(archive, load_order)
     return list(build.files)
+
+
+def _cuda_folders(home: Path) -> list[Path]:
+    """Return the folders into which a release's separate archive of CUDA's runtime unpacks, this release's first."""
+    found = [*home.glob("cudart-llama*/"), *home.parent.glob("cudart-llama*/")]
+    return sorted(found, key=lambda folder: (f"{home.name}-" not in folder.name, folder))
+
+
+def _data_files(library: Path) -> dict[str, Path]:
+    """Return the data files that a library reads, by their paths relative to its folder."""
+    name = library.name.removeprefix("lib").partition(".")[0]
+    if name not in LIBRARIES_WITH_DATA:
+        return {}
+    home = library.parent if (library.parent / name).is_dir() else library.resolve().parent
+    paths = sorted((home / name / "library").rglob("*"))
+    return {path.relative_to(home).as_posix(): path for path in paths if path.is_file()}
 
 
 def _part_of(name: str) -> str:
@@ -115,6 +132,7 @@ class _Build:
             if dependency := next((folder / name for folder in folders if (folder / name).is_file()), None):
                 self.add(dependency)
         self.files[stored] = path
+        self.files |= _data_files(path)
 
     def write(self, archive: Path, load_order: list[str]) -> None:
         """Write the files as a compressed tar without times or owners."""

@@ -62,13 +62,14 @@ def check_signature() -> None:
 
 
 def gpu_faults() -> Iterator[str]:
-    """Yield why each GPU does not work, or "" for one that does."""
+    """Yield why each GPU or GPU backend does not work, or "" for a GPU that does."""
     if not devices.llama_may_have_gpus():
         return
     listed = shell.run(module_command(devices.__name__), timeout_s=TRIAL_S)
     if listed.code:
         yield f"its GPUs cannot be listed: {_cause(listed)}"
         return
+    yield from (line for line in listed.text.splitlines() if devices.UNLOADABLE in line)
     for gpu in gpus_in(listed.text):
         done = shell.run(module_command(device_trial.__name__, gpu.name, "0"), timeout_s=TRIAL_S)
         yield f"{gpu} does not compute: {_cause(done)}" if done.code else ""

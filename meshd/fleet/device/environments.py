@@ -131,17 +131,17 @@ def _install(place: Path, request: dict[str, Any], wheels: IO[bytes], *, anew: b
         bootstrap.make_environment(place, shared=request["system_site_packages"])
     carried, extra = place / "wheels", request["extra"]
     places.receive(wheels, carried)
-    warning = ""
+    warning = note = ""
     if request.get("reuse"):
         bootstrap.share_packages(bootstrap.environment(), place)
         unpack.install(place, [carried / request["wheel"]])
     else:
-        if extra:
-            warning = request.get("lacking") or _with_engine(place, carried, request)
+        if extra and not (warning := request.get("lacking") or ""):
+            warning, note = _with_engine(place, carried, request)
         if anew and (not extra or warning):
             _add_packages(place, carried, request, [request["wheel"]])
     about = {"version": _version(place), "engine": bool(extra and not warning), "extra": extra, "warning": warning}
-    about |= request.get("labels", {})
+    about |= request.get("labels", {}) | ({"note": note} if note else {})
     places.write_whole(place / MANIFEST, json.dumps(dict(_sizes(place))))
     # A node without an engine stays that way until the administrator installs one.
     bootstrap.hold_engines(place, held=not about["engine"])
@@ -150,23 +150,23 @@ def _install(place: Path, request: dict[str, Any], wheels: IO[bytes], *, anew: b
     return about
 
 
-def _with_engine(place: Path, carried: Path, request: dict[str, Any]) -> str:
-    """Install meshd with its engine. Return the error, or ""."""
-    extra = request["extra"]
+def _with_engine(place: Path, carried: Path, request: dict[str, Any]) -> tuple[str, str]:
+    """Install meshd with its engine. Return the error and a note for the administrator, each of which may be ""."""
+    extra, note = request["extra"], ""
     try:
         _add_packages(place, carried, request, [f"{request['wheel']}[{extra}]", *request.get("beside", ())])
         if request.get("archive"):
             library.copy_into(bootstrap.sites(place)[0], request["archive"])
         if extra == "gguf":
-            library.install_chosen(place, carried, request.get("llama"))
+            note = library.install_chosen(place, carried, request.get("llama"))
         must(
             [place / "bin/python", "-P", "-c", _IMPORT_CHECKS[extra]],
             f"{ENGINE_NAMES[extra]} does not run here",
             timeout_s=900,
         )
     except InstallFailed as failed:
-        return str(failed)
-    return ""
+        return str(failed), ""
+    return "", note
 
 
 def _add_packages(place: Path, carried: Path, request: dict[str, Any], what: list[str]) -> None:

@@ -53,20 +53,22 @@ def copy_into(site: Path, archive: dict[str, Any]) -> None:
     shutil.copytree(_place(archive), site / location.FOLDER, symlinks=True)
 
 
-def install_chosen(place: Path, carried: Path, name: str | None) -> None:
+def install_chosen(place: Path, carried: Path, name: str | None) -> str:
     """Install the administrator's llama.cpp ``name`` from the folder ``carried`` into the new environment ``place``.
 
-    Without a name, the device's own choice is kept and checked again. Raises InstallFailed.
+    Without a name, the device's own choice is kept and checked again. Returns a note if the device declines the
+    library and keeps the pin, and otherwise "". Raises InstallFailed.
     """
     keeps_own = name is None and bootstrap.share_chosen_llama(bootstrap.environment(), place)
     switch = [] if name in (None, "pinned") else ["--llama", str(carried)]
     if keeps_own or switch:
         words = ["install", "gguf", *switch, "--no-restart", "--state-dir", str(carried / "state")]
-        shell.must(
-            [place / "bin/python", "-P", "-m", "meshd", *words],
-            "its chosen llama.cpp",
-            timeout_s=bootstrap.PIP_TIMEOUT_S,
-        )
+        done = shell.run([place / "bin/python", "-P", "-m", "meshd", *words], timeout_s=bootstrap.PIP_TIMEOUT_S)
+        if loss := archives.gpu_loss_in(done.last_line):
+            return f"it does not get llama.cpp {name}, because {loss}"
+        if done.code:
+            raise bootstrap.InstallFailed(f"its chosen llama.cpp: {done.last_line}")
+    return ""
 
 
 def _place(archive: dict[str, Any]) -> Path:

@@ -18,6 +18,7 @@ class BuiltEnvironment:
     engine: bool = False  # This is true if an engine is installed.
     extra: str = ""  # This is the pip extra of the requested engine.
     warning: str = ""  # This explains why the engine failed to install.
+    note: str = ""  # This explains why the device declined the administrator's llama.cpp.
     packages: str = ""  # This hash covers all packages except meshd.
     dated: int = 0  # This is the Unix time of meshd's commit.
     cuda: bool = False

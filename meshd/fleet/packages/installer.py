@@ -233,6 +233,8 @@ class Installer:
             labels={"packages": packages, "dated": self._wheel_set.dated, "cuda": cuda},
         )
         _keep_engine(facts, wanted, about.warning)
+        if about.note:
+            worker.outcome.warnings.append(about.note)
         if wanted.damage:
             worker.healed(f"reinstalled meshd, because {wanted.damage}")
         elif has.warning and about.engine:
