@@ -46,7 +46,7 @@ PURE = [
         "": "vocabulary errors directory reconnect background_policy",
         "api.attachments.": "pdf_layout blocks",
         "api.dialects.": "request reply anthropic ollama ollama_context ollama_create ollama_fields ollama_template "
-        "responses",
+        "responses recent_items",
         "api.parsing.": "truncation",
         "hosting.prompts.": "board history time_left",
         "hosting.reports.": "spare_report",

@@ -26,6 +26,7 @@ from benchmarks import Recorder
 from benchmarks.failures.hybrid import write_hybrid
 from benchmarks.rigs.gguf_file import FOLDER, pulled
 from meshd.api.dialects import anthropic, responses
+from meshd.api.dialects.recent_items import RecentItems
 from meshd.api.dialects.reply import ReplyStamp
 from meshd.api.fields import read_json
 from meshd.cli.launch.agents import AGENTS
@@ -46,7 +47,10 @@ QUESTIONS = {
     "restart": "Explain the last commit.",
 }
 CHAT = "/v1/chat/completions"
-TRANSLATORS = {"/v1/messages": anthropic.read_messages, "/v1/responses": responses.read_response}
+TRANSLATORS = {
+    "/v1/messages": anthropic.read_messages,
+    "/v1/responses": lambda fields, stamp: responses.read_response(fields, stamp, RecentItems()),
+}
 
 
 def recorded(agent, folder):

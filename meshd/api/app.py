@@ -24,6 +24,7 @@ from meshd.api.attachments.pdf_service import PdfService
 from meshd.api.dialects import anthropic, ollama, responses, service
 from meshd.api.dialects.ollama_create import BLOBS_PATH, PULL_FIRST
 from meshd.api.dialects.ollama_fields import OLLAMA_PREFIX, normalized, unread_headers
+from meshd.api.dialects.recent_items import RecentItems
 from meshd.api.dialects.reply import Json, ReplyStamp
 from meshd.api.dialects.request import Translation
 from meshd.api.dispatch import KEEP_ALIVE_IGNORED, Dispatcher
@@ -155,6 +156,7 @@ class App:
         wire, embeddings = tensors.BODY_BYTES, EmbeddingRoutes()
         with_model = self._dispatcher.handler
         embedding = partial(with_model, dialect=OPENAI, task="embedding")
+        read_response = partial(responses.read_response, recent=RecentItems())
         rerank = with_model(embeddings.rerank, OPENAI, task="rerank")
         return [
             Route("GET", "/", none, self._front_page),
@@ -177,7 +179,7 @@ class App:
             Route("POST", "/chain", infer, with_model(self._chain, CHAIN, chain_api.patience_s)),
             Route("POST", "/v1/chat/completions", infer, with_model(self._chat, OPENAI)),
             Route("POST", "/v1/completions", infer, with_model(self._completion, OPENAI)),
-            Route("POST", "/v1/responses", infer, self._translated(responses.read_response)),
+            Route("POST", "/v1/responses", infer, self._translated(read_response)),
             Route("POST", "/v1/messages", infer, self._translated(anthropic.read_messages)),
             Route("POST", "/v1/messages/count_tokens", infer, partial(service.count_tokens, self._dispatch)),
             Route("POST", "/api/chat", infer, self._translated(ollama.read_chat)),
@@ -342,7 +344,7 @@ class App:
                 fields = normalized(fields)
             model = fields.text("model") or await self._lookup.default_name(request)
             keep_s = read_keep_alive(fields, strict=is_ollama)
-            translation = read(fields, ReplyStamp(uuid.uuid4().hex, time.time(), model))
+            translation = read(fields, ReplyStamp(uuid.uuid4().hex, time.time(), model, request.tenant))
             if isinstance(translation, Translation):
                 translation = replace(translation, ignored=(*translation.ignored, *unread(fields)))
                 return await service.answer(self._dispatch, translation, request, writer)

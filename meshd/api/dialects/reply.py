@@ -148,11 +148,12 @@ class ReplyBlock:
 
 @dataclass(frozen=True, slots=True)
 class ReplyStamp:
-    """Response metadata that is known before the first token: a random id, the Unix time and the model name."""
+    """Response metadata that is known before the first token: a random id, the Unix time, the model and the client."""
 
     id: str
     created: float
     model: str
+    tenant: str = ""
 
 
 def named_event(event: Json) -> bytes:
@@ -182,6 +183,9 @@ class ReplyEncoder(ABC):
         self.first_s, self.total_s = self.first_s or elapsed_s, elapsed_s
         self.usage = chunk.usage or self.usage
         return [event for choice in chunk.choices for event in self._choice(choice)]
+
+    def release(self) -> None:  # noqa: B027 - Most APIs have nothing to do here.
+        """Note that the stream is over, which may be because the client has disconnected."""
 
     def _choice(self, choice: _Choice) -> Iterator[Json]:
         delta = choice.delta or choice.message or _Delta(choice.text)

@@ -1,4 +1,4 @@
-"""Translates the stateless subset of OpenAI's Responses API (``/v1/responses``). This module does no I/O.
+"""Translates OpenAI's Responses API (``/v1/responses``), without its stored conversations. This module does no I/O.
 
 Every tool becomes a function. A ``custom`` tool takes one string, ``input``. A tool in a namespace is named
 ``NAMESPACE__NAME``. Tools defined in the input (``additional_tools``, ``tool_search_output``) are appended to
@@ -14,6 +14,7 @@ from typing import Final
 
 from meshd.api.attachments.blocks import read_block
 from meshd.api.attachments.notes import Notes, is_under_way
+from meshd.api.dialects.recent_items import RecentItems
 from meshd.api.dialects.reply import Json, ReplyBlock, ReplyEncoder, ReplyStamp, named_event
 from meshd.api.dialects.request import (
     SAMPLING_FIELDS,
@@ -37,12 +38,13 @@ from meshd.api.dialects.request import (
     tool_call,
     unsupported,
 )
-from meshd.api.fields import Fields
+from meshd.api.fields import Fields, shown
 from meshd.api.http.sse import OPENAI_ERRORS, ErrorFormat
+from meshd.errors import CallerError
 
 _CLIENT_FIELD_NAMES: Final = {"messages": "input", "max_tokens": "max_output_tokens", "response_format": "text.format"}
 # This error hint is given for requests that refer to conversation state on the server.
-_STATELESS: Final = "nothing is stored, so send the whole conversation as input"
+_STATELESS: Final = "conversations are not stored, so send the whole conversation as input"
 _CUSTOM_TOOL_SCHEMA: Final = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
 # This is the type of the Responses API's tool search, and also the name of the function that represents it.
 _SEARCH: Final = "tool_search"
@@ -84,8 +86,8 @@ class _Tool:
 # --- requests ---------------------------------------------------------------------------------------------------------
 
 
-def read_response(fields: Fields, stamp: ReplyStamp) -> Translation:
-    """Translate ``POST /v1/responses``. Raises CallerError."""
+def read_response(fields: Fields, stamp: ReplyStamp, recent: RecentItems) -> Translation:
+    """Translate ``POST /v1/responses``. ``recent`` resolves references, and keeps the output. Raises CallerError."""
     refuse(fields, _STATELESS, "previous_response_id", "conversation", "prompt", "background")
     tools, ignored = _tools(fields)
     notes = Notes()
@@ -94,7 +96,7 @@ def read_response(fields: Fields, stamp: ReplyStamp) -> Translation:
     body = copied(fields, "model", "top_logprobs", "parallel_tool_calls", *SAMPLING_FIELDS)
     body |= copied(fields, *TEMPLATE_FIELDS) | streaming(fields.flag("stream"))
     body |= present(
-        messages=[*system_message(fields.text("instructions")), *_input(fields, notes)],
+        messages=[*system_message(fields.text("instructions")), *_input(fields, notes, recent, stamp.tenant)],
         max_tokens=fields.get("max_output_tokens"),
         tools=[function for tool, function in tools if allowed is None or tool.function in allowed] or None,
         tool_choice=choice,
@@ -104,15 +106,21 @@ def read_response(fields: Fields, stamp: ReplyStamp) -> Translation:
     )
     if fields.choice("truncation", ("auto", "disabled")) == "auto":
         ignored.append("truncation")
-    encoder = ResponseEncoder(stamp, _ECHOED | copied(fields, *_ECHOED), {tool.function: tool for tool, _ in tools})
+    encoder = ResponseEncoder(
+        stamp,
+        _ECHOED | copied(fields, *_ECHOED),
+        {tool.function: tool for tool, _ in tools},
+        None if fields.get("store") is False else recent,
+    )
     return Translation(body, encoder, _CLIENT_FIELD_NAMES, (*ignored, *notes.names))
 
 
-def _input(fields: Fields, notes: Notes) -> list[Json]:
+def _input(fields: Fields, notes: Notes, recent: RecentItems, tenant: str) -> list[Json]:
     if isinstance(fields.get("input"), str):
         return [{"role": "user", "content": fields.text("input")}]
     messages: list[Json] = []
-    given = [_search_as_function(item) for item in objects(fields, "input") if not _is_only_about_tools(item)]
+    resolved = _resolved(objects(fields, "input"), recent, tenant)
+    given = [_search_as_function(item) for item in resolved if not _is_only_about_tools(item)]
     notes.under_way = is_under_way(given)
     for role, run in groupby(
         (_item(item, notes) for _, item in notes.each_turn(given)), key=lambda message: message["role"]
@@ -122,6 +130,27 @@ def _input(fields: Fields, notes: Notes) -> list[Json]:
     if not messages:
         raise invalid(fields, "input", "a string or a list of at least one item")
     return messages
+
+
+def _resolved(items: Iterable[Fields], recent: RecentItems, tenant: str) -> Iterator[Fields]:
+    """Yield the input items, with each reference replaced by the item that it names. Raises CallerError."""
+    seen = set[str]()
+    for item in items:
+        if item.get("type") != "item_reference" and present(**item.document).keys() != {"id"}:
+            yield item
+            continue
+        item_id = required(item, "id")
+        if item_id in seen:  # Repeated references would let a small request expand without limit.
+            raise invalid(item, "id", "an item that no earlier reference names")
+        seen.add(item_id)
+        if (found := recent.find(tenant, item_id)) is None:
+            raise CallerError(
+                f"{item.param('id')}: the item_reference {shown(item_id)} is unknown, because a node keeps only its own"
+                " recent items. Set `store: false`, so that the client sends whole items"
+                " (in the AI SDK: providerOptions.openai.store)",
+                param=item.param("id"),
+            )
+        yield item.replaced(found)
 
 
 def _is_only_about_tools(item: Fields) -> bool:
@@ -170,8 +199,6 @@ def _item(item: Fields, notes: Notes) -> Json:
         case "function_call_output" | "custom_tool_call_output":
             output = content_of(item, "output", notes)
             return {"role": "tool", "tool_call_id": item.text("call_id"), "content": output}
-        case "item_reference":
-            raise unsupported(item, "type", _STATELESS)
     parts = read_block(item.document, item.param("").removesuffix("."), notes)
     if kind.endswith("_call"):  # This item records a built-in tool call that another provider ran on its server.
         return {"role": "assistant", "content": paragraphs(parts, notes)}
@@ -260,10 +287,11 @@ def _format(wanted: Fields) -> Json | None:
 class ResponseEncoder(ReplyEncoder):
     """Encodes a ``response`` object of the Responses API, with one output item per text, reasoning or tool-call block."""
 
-    def __init__(self, stamp: ReplyStamp, echoed: Json, tools: Mapping[str, _Tool]) -> None:
+    def __init__(self, stamp: ReplyStamp, echoed: Json, tools: Mapping[str, _Tool], recent: RecentItems | None) -> None:
         super().__init__(stamp)
         self._echoed = echoed
         self._tools = tools
+        self._recent = recent
         self._sequence = count()
 
     def frame(self, event: Json) -> bytes:
@@ -296,7 +324,18 @@ class ResponseEncoder(ReplyEncoder):
             return [self._event("custom_tool_call_input.delta", block, delta="")]
         return [self._event("function_call_arguments.delta", block, delta=piece)]
 
+    def release(self) -> None:
+        """Keep the unfinished item too, because a client refers to it after its user has stopped the response."""
+        if self.blocks:
+            self._keep(self.blocks[-1])
+
+    def _keep(self, block: ReplyBlock) -> None:
+        if self._recent is not None:
+            without_logprobs = {"content": block.text} if block.kind == "text" else {}
+            self._recent.keep(self.stamp.tenant, self._item(block, "completed") | without_logprobs)
+
     def closed(self, block: ReplyBlock) -> list[Json]:
+        self._keep(block)
         item = self._item(block, "incomplete" if self.finish_reason == "length" else "completed")
         if block.kind != "call":
             part = self._part(block)

@@ -69,7 +69,11 @@ async def answer(core: Handler, translation: Translation, request: Request, writ
     headed = HeadedWriter(writer, ignored)
     stream = _TranslatingWriter(headed, translation, began) if body.get("stream") else None
     path = "/v1/completions" if "prompt" in body else "/v1/chat/completions"
-    response = await _ask(core, path, body, request, stream or headed)
+    try:
+        response = await _ask(core, path, body, request, stream or headed)
+    finally:
+        if stream:
+            encoder.release()
     if stream and (response is None or stream.started):
         await stream.end(response)
         return None

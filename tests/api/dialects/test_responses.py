@@ -7,9 +7,12 @@ import openai
 import pytest
 from pydantic import BaseModel
 
+from meshd.api.dialects.recent_items import RecentItems
 from meshd.errors import NotReady
 from tests.api.dialects.entry import CITIES, FUNCTION, HI, RESULTS, TURN, Entry, call, saying
-from tests.api.rig import served
+from tests.api.rig import client, served
+from tests.api.test_fairness import GUEST, OTHER, guards
+from tests.rooms import until
 
 
 @contextmanager
@@ -117,3 +120,56 @@ def test_a_failure_in_mid_answer(ask):
         pytest.raises(openai.APIError, match="gone"),
     ):
         ask(api)
+
+
+def referring_to(*ids):
+    return [*HI, *({"type": "item_reference", "id": each} for each in ids), *HI]
+
+
+def test_references_give_the_same_prompt_as_whole_items(ask):
+    entry = Entry()
+    with connected(entry.rig()) as api:
+        output = ask(api).output
+        assert {item.type for item in output} == {"reasoning", "message", "function_call"}
+        ask(api, input=[*HI, *output, *HI])
+        whole = entry.body
+        ask(api, input=referring_to(*(item.id for item in output)))
+        assert entry.body == whole
+        ask(api, input=[*HI, *({"id": item.id} for item in output), *HI])
+        assert entry.body == whole
+
+
+def test_items_are_kept_per_key_and_not_with_store_false():
+    with client(saying("Hello"), guards=guards(["mesh-ask-1", "mesh-ask-2"])) as http:
+
+        def post(key, **body):
+            return http.post("/v1/responses", json=body, headers=key)
+
+        kept, unkept = (post(GUEST, input="hi", store=store).json()["output"][0]["id"] for store in (None, False))
+        assert post(GUEST, input=referring_to(kept)).status_code == 200
+        assert post(GUEST, input=referring_to(kept, kept)).json()["error"]["param"] == "input[2].id"
+        for key, item_id in ((OTHER, kept), (GUEST, unkept)):
+            refused = post(key, input=referring_to(item_id))
+            assert (refused.status_code, "store: false" in refused.text) == (400, True)
+
+
+def test_an_item_of_a_stopped_stream_can_be_referred_to():
+    rig = saying("Hello", hold_at=1)
+    with connected(rig) as api:
+        with api.responses.create(input="hi", stream=True) as events:
+            item_id = next(event.item_id for event in events if event.type == "response.output_text.delta")
+        until(lambda: not rig.chain.running, "the request is cancelled")
+        rig.chain.hold_at = None
+        api.responses.create(input=referring_to(item_id))
+    assert b"assistant: H\n" in bytes(rig.chain.requests[-1].prompt)
+
+
+def test_a_busy_key_evicts_only_its_own_unused_items():
+    recent = RecentItems(max_bytes=5500)
+    recent.keep("quiet", {"id": "old", "content": "x" * 1000})
+    for number in range(20):
+        recent.keep("busy", {"id": str(number), "content": "x" * 1000})
+        assert recent.find("busy", "0")
+    recent.keep("busy", {"id": "huge", "content": "x" * 6000})
+    assert [number for number in range(20) if recent.find("busy", str(number))] == [0, 18, 19]
+    assert recent.find("quiet", "old")
