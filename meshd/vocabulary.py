@@ -374,7 +374,7 @@ class NoTrial(StrEnum):
     INCOMPLETE = "partial"  # The node lacks some layers or the engine.
 
 
-CAPABILITY_VERSION: Final = 5
+CAPABILITY_VERSION: Final = 6
 """The protocol feature level of this node. Increment it when peers must treat older nodes differently.
 
 * Level 0 supports only basic inference steps.
@@ -384,6 +384,7 @@ CAPABILITY_VERSION: Final = 5
 * Level 4 adds sliding penalty windows (`Offer.supports_penalty_window`) and control tokens in grammars (`Offer.reads_markup`).
 * Level 5 adds prefill announcements (`Offer.shares_prefills`), merging of stages (`Offer.merges_hops`) and KV cache
   types (`Offer.has_kv_types`).
+* Level 6 adds lazy grammars for tool calls (`Offer.checks_calls`).
 """
 
 
@@ -498,6 +499,11 @@ class Offer:
     def has_kv_types(self) -> bool:
         """Whether the node adopts the room's KV cache type for a model. Older nodes always use `F16`."""
         return self.capability_version >= 5
+
+    @property
+    def checks_calls(self) -> bool:
+        """Whether the node applies `Constraint.lazy_grammar` when it runs the last pipeline stage."""
+        return self.capability_version >= 6
 
     @property
     def assigned(self) -> LayerRange | None:

@@ -220,7 +220,7 @@ class Step(Payload, frozen=True):
         """
         tail = struct.pack(f"<{len(self.history)}i", *self.history) if self.history else b""
         if self.guide is not None:
-            tail += self.guide.as_history()
+            tail = self.guide.as_history(tail)
         return structs.replace(
             self,
             plan=self.plan.packed,

@@ -85,13 +85,20 @@ class Constraint(Struct, frozen=True, array_like=True):
     """Restrictions on the tokens that the exit stage may sample.
 
     ``grammar`` comes from `masks.compile_grammar`, or is empty. ``bias`` is added to the logits. ``eos_ids`` are
-    allowed only after ``min_tokens``, and only where the grammar is complete.
+    allowed only after ``min_tokens``, and only where the grammar is complete. ``lazy_grammar`` applies only within tool
+    calls (`call_checker.py`), and older releases ignore it.
     """
 
     grammar: Annotated[bytes, Meta(max_length=MAX_GRAMMAR_BYTES)] = b""
     bias: Annotated[tuple[tuple[TokenId, _Penalty], ...], Meta(max_length=MAX_BIASES)] = ()
     min_tokens: Position = 0
     eos_ids: Annotated[tuple[TokenId, ...], Meta(max_length=1024)] = ()
+    lazy_grammar: Annotated[bytes, Meta(max_length=MAX_GRAMMAR_BYTES)] = b""
+
+    @property
+    def needs_mask(self) -> bool:
+        """Whether the logits must be changed before every token is sampled."""
+        return bool(self.grammar or self.bias or self.min_tokens)
 
 
 class Choice(Struct, frozen=True, array_like=True):

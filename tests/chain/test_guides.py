@@ -21,6 +21,7 @@ from meshd.inference.text.grammar import Subgrammar, response_grammar
 from meshd.inference.text.tool_formats import HERMES
 from meshd.inference.worker.decoding.masks import compile_grammar
 from tests.chain.room import Room, in_room, node_id
+from tests.inference.text.lazy_checks import lazy_constraint
 
 ITEM = {"properties": {"count": {"enum": [1, 2, 3]}}, "required": ["count"], "additionalProperties": False}
 SCHEMA = {"type": "array", "items": {"type": "object", **ITEM}, "minItems": 5, "maxItems": 5}
@@ -57,6 +58,39 @@ def test_drafts_respect_the_grammar_and_it_is_sent_once_to_each_exit(monkeypatch
         assert (await room.ask(9, replace(REQUEST, sticky=False))).tokens == out.tokens
 
     in_room(test)
+
+
+@pytest.mark.slow
+def test_drafts_and_a_failover_change_nothing_in_a_chosen_call() -> None:
+    schema = {"properties": {"rows": SCHEMA}, "required": ["rows"], "additionalProperties": False}
+    call = b'{"name": "add", "arguments":'
+    request = replace(
+        REQUEST,
+        forced=tuple(b"<tool_call>" + call),
+        max_tokens=300,
+        constraint=lazy_constraint(HERMES, {"add": schema}),
+    )
+
+    async def test(room: Room) -> None:
+        calm = await room.ask(9, replace(request, drafts=False))
+        jsonschema.validate(json.JSONDecoder().raw_decode(bytes(calm.tokens).decode().lstrip())[0], schema)
+        struck = await room.ask(9, request, on_token=room.at(30, room.kill, 3))
+        assert struck.tokens == calm.tokens
+        assert struck.finished.recoveries
+        assert struck.finished.timings.drafted_tokens
+
+    in_room(test)
+
+
+@pytest.mark.parametrize("grammar", [b"a", b"ab\0", bytes(range(256))])
+def test_a_lazy_grammar_travels_in_the_history_that_older_stages_forward(grammar: bytes) -> None:
+    ids, guide = struct.pack("<2i", 5, 6), Guide(Constraint(lazy_grammar=grammar), 0, (7,))
+    history = guide.as_history(ids)
+    assert split_history_untrusted(history) == (ids, guide)
+    extra = history.removesuffix(Guide(Constraint(), 0, (7,)).as_history(ids))
+    assert all(value > 1 << 30 for (value,) in struct.iter_unpack("<i", extra))
+    with pytest.raises(BadFrame):
+        split_history_untrusted(b"\xff\xff" + history[2:])
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from meshd.inference.text.grammar import AnswerGrammar
+from meshd.inference.text.grammar import Grammar
 from meshd.inference.text.text import TemplateFacts, too_long
 from meshd.inference.worker.decoding.masks import compile_grammar
 
@@ -64,7 +64,7 @@ class ByteText:
     async def piece(self, token: int) -> bytes:
         return bytes([token])
 
-    async def grammar(self, grammar: AnswerGrammar) -> bytes:
+    async def grammar(self, grammar: Grammar) -> bytes:
         return compile_grammar(grammar)
 
     async def aclose(self) -> None: ...

@@ -5,6 +5,7 @@ All generation routes use this module. Its only I/O is tokenizer calls.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
@@ -15,10 +16,11 @@ from meshd.api.generation.thinking_budget import ThinkingBudget
 from meshd.api.parsing.body import EntryModel, chat_prompt, is_continued, read_stops
 from meshd.api.parsing.parameters import THINKING_BUDGET, is_switched_off, refuse
 from meshd.api.parsing.structured import read_structure
-from meshd.api.parsing.tools import read_tools
-from meshd.errors import CallerError
+from meshd.api.parsing.tools import ToolUse, read_tools
+from meshd.errors import BadFrame, CallerError, EngineFailed, GrammarFailed
 from meshd.inference.engine import Constraint
-from meshd.inference.text.grammar import response_grammar
+from meshd.inference.text.grammar import CallGrammar, dropped_rules, response_grammar
+from meshd.inference.text.lazy_grammar.compiled import lazy_grammar_untrusted
 from meshd.inference.text.reasoning import CHANNEL_TAGS, THINK, ReasoningMarkers
 from meshd.inference.text.text import Text, encode_piece
 from meshd.inference.text.tool_formats import DESCRIBED, HARMONY, HERMES
@@ -42,14 +44,21 @@ class AnswerForm:
     parser: Callable[[], MessageParser] = lambda: MessageParser(HERMES, {})
     thoughts: ReasoningMarkers | None = None  # None means that no reasoning is expected in the text.
     budget: ThinkingBudget | None = None
-    # If true, the model may call tools without a grammar, so the parser must detect the end of the turn.
+    # If true, the model is free to write text and tool calls, so the parser must detect the end of the turn.
     may_call: bool = False
+    lazy_grammar: bytes = b""
+    unchecked: tuple[str, ...] = ()  # These parts of the request's tools are not enforced by ``lazy_grammar``.
+
+    @property
+    def ignored(self) -> tuple[str, ...]:
+        """The rules of the request that are not enforced, for the ``X-Mesh-Ignored`` header."""
+        return (*dropped_rules(self.grammar), *self.unchecked)
 
     def constraint(self, bias: tuple[tuple[int, float], ...] = (), min_tokens: int = 0) -> Constraint | None:
         """Return the grammar, logit bias and minimum length that sampling must enforce; None if there are none."""
-        if not (self.grammar or bias or min_tokens):
+        if not (self.grammar or self.lazy_grammar or bias or min_tokens):
             return None
-        return Constraint(self.grammar, bias, min_tokens, tuple(sorted(self.eos_ids)))
+        return Constraint(self.grammar, bias, min_tokens, tuple(sorted(self.eos_ids)), self.lazy_grammar)
 
 
 async def read_conversation(fields: Fields, owner: EntryModel, notes: Notes | None) -> tuple[Sequence[int], AnswerForm]:
@@ -94,9 +103,32 @@ async def read_conversation(fields: Fields, owner: EntryModel, notes: Notes | No
     answer_form = AnswerForm(
         ends, () if use.forced else stops, grammar, markup, parser, may_call=bool(use.tools) and not grammar
     )
+    if answer_form.may_call:
+        answer_form = await _with_lazy_grammar(answer_form, use, owner, prompt)
     return prompt, answer_form if skips_reasoning else await with_reasoning_tags(
         answer_form, fields, owner.text, prompt
     )
+
+
+async def _with_lazy_grammar(form: AnswerForm, use: ToolUse, owner: EntryModel, prompt: Sequence[int]) -> AnswerForm:
+    """Return ``form`` with the grammar for the calls that the model chooses to make.
+
+    The client asked for no grammar, so a request that cannot have one still runs.
+    """
+    strict = ("tools.function.strict",) if use.strict else ()
+    # On the oldest releases, any constraint would limit the routes or change the sampling penalties.
+    if not owner.reads_markup:
+        return replace(form, unchecked=strict)
+    template = owner.text.template
+    tools = tuple((name, json.dumps(schema)) for name, schema in use.schemas.items())
+    reasoning = None if template.tools == HARMONY else await _reasoning_markers(owner.text, prompt)
+    try:
+        grammar = await owner.text.grammar(CallGrammar(template.tools or DESCRIBED, tools, reasoning, template.markup))
+        dropped = tuple(f"schema.{keyword}" for keyword in lazy_grammar_untrusted(grammar).dropped)
+    except (GrammarFailed, EngineFailed, BadFrame):
+        grammar, dropped = b"", ("tools.function.parameters",)
+    is_exact = owner.checks_calls and not dropped
+    return replace(form, lazy_grammar=grammar, unchecked=() if is_exact else (*dropped, *strict))
 
 
 def _markup(owner: EntryModel) -> tuple[tuple[int, str], ...]:

@@ -34,7 +34,6 @@ from meshd.chain.steps import pack_ids
 from meshd.directory import Directory
 from meshd.errors import BadRoute, CallerError, ContextLengthExceeded, DeadlineExceeded, ModelChanged
 from meshd.hosting.hosted_model import HostedModel
-from meshd.inference.text.grammar import dropped_rules
 from meshd.vocabulary import NodeId
 
 # A request's ``route`` field may list at most this many nodes.
@@ -183,7 +182,7 @@ async def answer_chain(
     asked: ChainRequest, owner: EntryModel, node: HostedModel, request: Request, writer: Writer
 ) -> Response | None:
     """Run a ``/chain`` request, and return or stream its response."""
-    ignored = ignored_headers(dropped_rules(asked.form.grammar))
+    ignored = ignored_headers(asked.form.ignored)
     async with answering(node.chain, owner.text, asked.request, asked.form, request.recorder) as answer:
         reply = _Reply(answer, asked, owner)
         if asked.stream:

@@ -30,7 +30,6 @@ from meshd.chain.request import GenerationRequest
 from meshd.errors import CallerError
 from meshd.hosting.hosted_model import HostedModel
 from meshd.inference.engine import MAX_TOP_LOGPROBS
-from meshd.inference.text.grammar import dropped_rules
 
 DEFAULT_COMPLETION_TOKENS: Final = 16
 # This is the maximum of the parameter ``n``, the number of completions per prompt.
@@ -170,5 +169,5 @@ def _read_common(
         include_route=fields.object("stream_options").flag("include_route"),
         include_timing=fields.object("stream_options").flag(TIMING_OPTION),
         cut_to=least if least < (specific.max_tokens or 0) or least == held != specific.max_tokens else None,
-        ignored=dropped_rules(specific.form.grammar),
+        ignored=specific.form.ignored,
     )

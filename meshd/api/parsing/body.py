@@ -63,6 +63,7 @@ class EntryModel:
     # This is true if every node that the request could fail over to supports the chat template's own control tokens in
     # grammars (`Offer.reads_markup`).
     reads_markup: bool = True
+    checks_calls: bool = True  # If true, all of those nodes apply lazy grammars (`Offer.checks_calls`).
 
 
 def owner(node: HostedModel, tenant: str = "") -> EntryModel | None:
@@ -71,8 +72,9 @@ def owner(node: HostedModel, tenant: str = "") -> EntryModel | None:
     if text is None or spec is None:
         return None
     images = RequestImages(node.vision if sees(node) else None, tenant_key(tenant))
-    reads_markup = all(offer.reads_markup for offer in node.directory().offers_of(spec.digest))
-    return EntryModel(text, spec, images, node.embedder(), tenant, reads_markup=reads_markup)
+    offers = list(node.directory().offers_of(spec.digest))
+    reads_markup, checks_calls = all(each.reads_markup for each in offers), all(each.checks_calls for each in offers)
+    return EntryModel(text, spec, images, node.embedder(), tenant, reads_markup=reads_markup, checks_calls=checks_calls)
 
 
 def sees(node: HostedModel) -> bool:

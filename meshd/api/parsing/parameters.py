@@ -16,7 +16,6 @@ from typing import Any, Final
 
 from meshd.api.fields import Fields, int_if_whole, shown
 from meshd.api.parsing.structured import STRUCTURE_PARAMETERS
-from meshd.api.parsing.tools import MAX_TOOLS
 from meshd.errors import CallerError, UnsupportedParameter
 from meshd.inference.text.text import EFFORTS, TemplateFacts
 from meshd.inference.text.tool_formats import HARMONY
@@ -351,7 +350,7 @@ def read_parameters(fields: Fields, dialect: Dialect, template: TemplateFacts) -
         for name, row, value in rows
         if isinstance(row, _Ignored) and not row.harmless(value) and row.matters(whole, template)
     ]
-    return whole, (*lost, *_unknown(fields), *(["tools.function.strict"] if _is_strict_unforced(whole) else []))
+    return whole, (*lost, *_unknown(fields))
 
 
 def has_llama_penalty(fields: Fields) -> bool:
@@ -392,17 +391,6 @@ def refuse(fields: Fields, *names: str) -> None:
 
 def _is_harmless(fields: Fields, name: str) -> bool:
     return isinstance(row := _PARAMETER_RULES.get(name), _Refused) and row.harmless(fields.get(name))
-
-
-def _is_strict_unforced(fields: Fields) -> bool:
-    """Return whether the request has ``strict`` tools whose schemas no grammar will enforce."""
-    if (
-        not fields.get("tools")
-        or fields.get("tool_choice") not in (None, "auto")
-        or any(map(fields.given, STRUCTURE_PARAMETERS))
-    ):
-        return False
-    return any(tool.object("function").get("strict") for tool in fields.objects("tools", MAX_TOOLS))
 
 
 def _given(fields: Fields, dialect: Dialect) -> Iterator[tuple[str, _Row, Any]]:

@@ -10,6 +10,7 @@ starts, and Busy if too many calls are queued. `start` raises ModelRefused.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -22,7 +23,7 @@ from meshd.errors import CallerError, EngineFailed, GrammarFailed, ModelRefused
 from meshd.inference.pooling import TokenInput
 from meshd.inference.text import messages as wire
 from meshd.inference.text.child import ResourceLimitExceeded, TextChild
-from meshd.inference.text.grammar import AnswerGrammar
+from meshd.inference.text.grammar import CallGrammar, Grammar
 from meshd.inference.text.piece_table import PackedTokens, PieceTable
 from meshd.inference.text.text import TemplateFacts
 
@@ -30,6 +31,7 @@ from meshd.inference.text.text import TemplateFacts
 TEMPLATE_TIMEOUT_S: Final = 5.0
 # Compiling a grammar may take this long.
 GRAMMAR_TIMEOUT_S: Final = 5.0
+_LAZY_GRAMMAR_CACHE_SIZE: Final = 16
 _VOCABULARY_TIMEOUT_S: Final = 60.0
 # Timeouts grow with the text's length, assuming a slow device that tokenizes at this rate.
 _BYTES_PER_S: Final = 200_000
@@ -49,14 +51,31 @@ class GrammarCompiler:
 
     def __init__(self, nursery: trio.Nursery, log: Callable[[str], None]) -> None:
         self._child = TextChild(nursery, _COMPILER, [], log)
+        self._recent: dict[bytes, bytes | str] = {}  # A string is the reason why a lazy grammar failed.
 
-    async def grammar(self, grammar: AnswerGrammar) -> bytes:
-        """Check and compile a grammar in the child process. Raises GrammarFailed."""
-        param = grammar.parts[-1].param
+    async def grammar(self, grammar: Grammar) -> bytes:
+        """Check and compile a grammar in the child process. Raises GrammarFailed.
+
+        Lazy grammars are cached, even if they fail, because an agent sends the same tools with every request.
+        """
+        request = _packed(wire.CompileGrammar(grammar))
+        if not isinstance(grammar, CallGrammar):
+            return await self._compile(request, grammar.param)
+        key = hashlib.sha256(request).digest()
         try:
-            return (
-                await self._child.call(_packed(wire.CompileGrammar(grammar)), wire.RawBytes, GRAMMAR_TIMEOUT_S)
-            ).data
+            result = self._recent.pop(key, None) or await self._compile(request, grammar.param)
+        except GrammarFailed as error:
+            result = str(error)
+        self._recent[key] = result
+        if len(self._recent) > _LAZY_GRAMMAR_CACHE_SIZE:
+            del self._recent[next(iter(self._recent))]
+        if isinstance(result, str):
+            raise GrammarFailed(result, param=grammar.param)
+        return result
+
+    async def _compile(self, request: bytes, param: str) -> bytes:
+        try:
+            return (await self._child.call(request, wire.RawBytes, GRAMMAR_TIMEOUT_S)).data
         except ResourceLimitExceeded as cost:
             raise GrammarFailed(f"{param} is too complex: compiling it takes {cost}", param=param) from None
 
@@ -147,9 +166,9 @@ class TextEngine:
     async def piece(self, token: int) -> bytes:
         return self._table.piece(token)
 
-    async def grammar(self, grammar: AnswerGrammar) -> bytes:
+    async def grammar(self, grammar: Grammar) -> bytes:
         if self._no_text:
-            raise CallerError(self._no_text, param=grammar.parts[0].param)
+            raise CallerError(self._no_text, param=grammar.param)
         return await self._compiler.grammar(grammar)
 
     async def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Literal
+from typing import ClassVar, Literal
 
 import msgspec
 from msgspec import Struct
 
+from meshd.inference.text.reasoning import ReasoningMarkers
 from meshd.inference.text.tool_formats import HARMONY, NAME_SLOT, ToolFormat
 
 
@@ -28,7 +29,7 @@ class Subgrammar(Struct, frozen=True):
     strict: bool = False
 
 
-class AnswerGrammar(Struct, frozen=True):
+class AnswerGrammar(Struct, frozen=True, tag=True):
     """A Lark grammar that refers to its ``parts`` as ``@part0``, ``@part1`` and so on.
 
     ``markup`` holds the ids and texts of the control tokens that may match grammar text, in addition to those in
@@ -38,6 +39,25 @@ class AnswerGrammar(Struct, frozen=True):
     lark: str
     parts: tuple[Subgrammar, ...]
     markup: tuple[tuple[int, str], ...] = ()
+
+    @property
+    def param(self) -> str:
+        """The request field that an error names if no single part is at fault."""
+        return self.parts[-1].param
+
+
+class CallGrammar(Struct, frozen=True, tag=True):
+    """The inputs of a lazy grammar (`lazy_grammar/`). ``tools`` holds each tool's name and its schema as JSON."""
+
+    param: ClassVar[str] = "tools"
+
+    form: ToolFormat
+    tools: tuple[tuple[str, str], ...]
+    reasoning: ReasoningMarkers | None = None
+    markup: tuple[tuple[int, str], ...] = ()
+
+
+Grammar = AnswerGrammar | CallGrammar
 
 
 class _Compiled(Struct):

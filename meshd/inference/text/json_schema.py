@@ -69,7 +69,7 @@ def _rewritten(schema: Any, root: Any, *, close: bool, close_shared: bool) -> An
         return False
     close = close and not _combines(schema)
     kept = with_subschemas(
-        {key: _value(key, value, root) for key, value in schema.items() if not _is_annotation(key, value)},
+        {key: _value(key, value, root) for key, value in schema.items() if not is_annotation(key, value)},
         lambda key, each: _rewritten(
             each, root, close=close_shared if key in _DEFINITION_KEYWORDS else close, close_shared=close_shared
         ),
@@ -115,7 +115,7 @@ def _combines_anywhere(schema: Any) -> bool:
     return isinstance(schema, list) and any(map(_combines_anywhere, schema))
 
 
-def _is_annotation(key: str, value: Any) -> bool:
+def is_annotation(key: str, value: Any) -> bool:
     """Whether a schema keyword places no restriction on values."""
     no_rules = (("propertyNames", {"type": "string"}), ("uniqueItems", False))
     return (key == "format" and value not in _FORMATS) or (key, value) in no_rules

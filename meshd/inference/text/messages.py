@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from meshd.inference.images import PictureLayout
 from meshd.inference.pooling import TokenInput
-from meshd.inference.text.grammar import AnswerGrammar
+from meshd.inference.text.grammar import Grammar
 from meshd.inference.text.piece_table import PackedTokens
 from meshd.inference.text.text import TemplateFacts
 from meshd.links import codec
@@ -84,7 +84,7 @@ class ReadVocabulary(_Tagged):
 class CompileGrammar(_Tagged):
     """Asks for a grammar to be compiled (`Text.grammar`). The reply is `RawBytes`."""
 
-    grammar: AnswerGrammar
+    grammar: Grammar
 
 
 class RawBytes(_Tagged):

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from meshd.inference.text.json_schema import with_subschemas
 
-_UNSUPPORTED_KEYWORDS: Final = frozenset(  # llguidance supports none of these keywords.
+UNSUPPORTED_KEYWORDS: Final = frozenset(  # llguidance supports none of these keywords.
     {
         *("uniqueItems", "contains", "minContains", "maxContains", "unevaluatedItems", "not", "if", "then", "else"),
         *("propertyNames", "dependencies", "dependentRequired", "dependentSchemas", "unevaluatedProperties"),
@@ -53,7 +53,7 @@ def relaxed(schema: Any, accepts: Callable[[Any], bool]) -> tuple[Any, list[str]
             put_back(group[len(group) // 2 :])
 
     if accepts(_without(schema, dropped)):
-        put_back([rule for rule in rules if rule[0] not in _UNSUPPORTED_KEYWORDS])
+        put_back([rule for rule in rules if rule[0] not in UNSUPPORTED_KEYWORDS])
     return _without(schema, dropped), sorted({keyword for keyword, _ in dropped})
 
 
@@ -61,7 +61,7 @@ def _own_rules(schema: dict[str, Any]) -> set[_Rule]:
     return {
         (keyword, json.dumps(value))
         for keyword, value in schema.items()
-        if keyword in _UNSUPPORTED_KEYWORDS or isinstance(value, _PARTLY_SUPPORTED_KEYWORDS.get(keyword, ()))
+        if keyword in UNSUPPORTED_KEYWORDS or isinstance(value, _PARTLY_SUPPORTED_KEYWORDS.get(keyword, ()))
     }
 
 

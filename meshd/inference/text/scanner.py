@@ -44,6 +44,11 @@ class Scanner:
         self._space, self.at = [], end
         return self.taken[-1]
 
+    def rewind(self) -> None:
+        """Put the text in ``taken`` back, so that it is parsed again."""
+        self.text = "".join([*self.taken, *self._space, self.text[self.at :]])
+        self.at, self.taken, self._space = 0, [], []
+
     def peek(self, count: int = 1) -> Parse[str]:
         """Skip whitespace, and return the next ``count`` characters without consuming them.
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 from meshd.errors import CallerError, ContextLengthExceeded
-from meshd.inference.text.grammar import AnswerGrammar
+from meshd.inference.text.grammar import Grammar
 from meshd.inference.text.tool_formats import THINK_TAGS, ToolFormat
 from meshd.inference.text.turns import TurnMarks
 
@@ -53,7 +53,7 @@ class TemplateFacts:
 class Compiler(Protocol):
     """The interface for compiling grammars, which is the part of `Text` that needs no model."""
 
-    async def grammar(self, grammar: AnswerGrammar) -> bytes:
+    async def grammar(self, grammar: Grammar) -> bytes:
         """Check and compile a grammar for `Constraint`. Raises GrammarFailed."""
         ...
 
@@ -208,7 +208,7 @@ class HashText:
     async def piece(self, token: int) -> bytes:
         return bytes([token])
 
-    async def grammar(self, grammar: AnswerGrammar) -> bytes:
+    async def grammar(self, grammar: Grammar) -> bytes:
         return await self._compiler.grammar(grammar)
 
     async def aclose(self) -> None:

@@ -28,7 +28,7 @@ _PYTHON_WORDS: Final = {"True": "true", "False": "false", "None": "null"}
 _ENTITIES: Final = {"lt": "<", "gt": ">", "amp": "&", "quot": '"', "#34": '"', "apos": "'", "#39": "'"}
 _ENTITY: Final = re.compile(f"&({'|'.join(_ENTITIES)});")
 # This maps Python types to JSON Schema type names.
-_TYPES: Final = {
+JSON_TYPES: Final = {
     str: "string",
     bool: "boolean",
     int: "integer",
@@ -85,7 +85,7 @@ class _Schema:
         for each in self._options():
             named, listed = each.get("type", []), [each["const"]] if "const" in each else each.get("enum")
             found.update(map(str, named if isinstance(named, list) else [named]))
-            found.update(_TYPES.get(type(value), "") for value in (listed if isinstance(listed, list) else ()))
+            found.update(JSON_TYPES.get(type(value), "") for value in (listed if isinstance(listed, list) else ()))
         return found | {"integer"} if "number" in found else found
 
     def properties(self) -> dict[str, object]:
@@ -103,7 +103,7 @@ class _Schema:
         types = self.types()
         value = loads(_PYTHON_WORDS.get(raw.strip(), raw), raw)
         if "string" in types:
-            return value if _TYPES[type(value)] in types - {"string"} else raw
+            return value if JSON_TYPES[type(value)] in types - {"string"} else raw
         if value is raw and types & {"array", "object"}:  # The list or dict may be a Python literal.
             reader = _Literals(raw, 0)
             try:

@@ -80,6 +80,16 @@ class ToolFormat:
     ids: Literal["any", "short", "numbered"] = "any"
     """The style of call id that the template or the model expects."""
 
+    @property
+    def name_keys(self) -> tuple[str, ...]:
+        """The keys under which a JSON call may have the tool's name."""
+        return self.name_key, "name", "tool_name"
+
+    @property
+    def arguments_keys(self) -> tuple[str, ...]:
+        """The keys under which a JSON call may have its arguments."""
+        return self.arguments_key, "arguments", "parameters"
+
 
 NAME_PATTERN: Final = rf"(?P<name>{TOOL_NAME.pattern}?)"
 KEY_PATTERN: Final = r'(?P<key>[^<>"\n]{1,128})'

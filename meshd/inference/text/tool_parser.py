@@ -16,7 +16,17 @@ from typing import Any, Final
 from meshd.inference.text.reasoning import opens_only_at_start
 from meshd.inference.text.scanner import Parse, Scanner, Sink
 from meshd.inference.text.tool_arguments import READERS, Schemas, dumps, loads
-from meshd.inference.text.tool_formats import HARMONY, HERMES, ID_SLOT, LLAMA, NAME_SLOT, TOOL_NAME, ToolFormat
+from meshd.inference.text.tool_formats import (
+    DESCRIBED,
+    HARMONY,
+    HERMES,
+    ID_SLOT,
+    LLAMA,
+    NAME_SLOT,
+    SMOLLM3,
+    TOOL_NAME,
+    ToolFormat,
+)
 
 # This extracts the tool name from a message header in the Harmony format of GPT-OSS.
 _RECIPIENT: Final = re.compile(rf"to=(?:functions\.)?({TOOL_NAME.pattern})")
@@ -27,6 +37,28 @@ _BUILT_IN: Final = re.compile(r"to=(?:python|container|browser)\b")
 # After a tool call, at most this many non-whitespace characters are skipped in search of the next call. That allows for
 # code fences and a sentence.
 MAX_GAP_CHARS: Final = 100
+# Some models put their calls between these delimiters instead of those of their format.
+WRAPPERS: Final = {"```json": "```", "<tools>": "</tools>"}
+# A JSON call may have these keys beside its name and its arguments.
+CALL_METADATA_KEYS: Final = ("id", "type", "tool_call_id")
+
+
+def accepted_formats(form: ToolFormat) -> tuple[ToolFormat, ...]:
+    """Return the formats in which a model's calls are parsed.
+
+    If its chat template cannot render tool calls, they include the Hermes format, which the prompt may have asked for.
+    """
+    return (form,) if form.shows == "all" or form in (DESCRIBED, SMOLLM3) else (HERMES, form)
+
+
+def accepts_bare_json(form: ToolFormat) -> bool:
+    """Whether a response in this format may begin with a JSON call that has no opening delimiter."""
+    return form.sign == LLAMA.sign or any(each.opener == HERMES.opener for each in accepted_formats(form))
+
+
+def is_ambiguous(opener: str) -> bool:
+    """Whether a tool call's opening delimiter also occurs in ordinary text."""
+    return bool(_AMBIGUOUS_OPENER.fullmatch(opener))
 
 
 @dataclass(slots=True)
@@ -116,9 +148,7 @@ class MessageParser:
         self._think = think or ("", "")
         self._parallel = parallel
         self._structured = structured
-        # If the chat template cannot render tool calls, also accept the Hermes format, which the prompt may have asked
-        # for.
-        forms = (form,) if form.shows == "all" else (HERMES, form)
+        forms = accepted_formats(form)
         self._openers = {mark: each for each in forms for mark in (each.opener, each.bare) if mark and tools}
         self._in = Scanner()
         self._content: list[str] = []
@@ -174,6 +204,8 @@ class MessageParser:
         prose = _Trimmed(self._say, strip=False)
         if not (yield from scan.accept(*self._form.text_starts)) and (yield from scan.sees(*self._first_marks())):
             yield from self._block(self._form, "", prose)
+        elif self._tools and not self._structured:
+            yield from self._wrapped_calls()
         if not self._structured or (self._openers and (yield from scan.sees(*self._openers))):
             yield from self._prose(prose if self._tools else self._content.append)
         if not self.calls:
@@ -189,8 +221,8 @@ class MessageParser:
         form = self._form
         if form.leading is not None:
             return [form.leading + name for name in self._tools]
-        forgets_opener = HERMES.opener in self._openers and not self._structured
-        return ["{"] if self._tools and (form.sign == LLAMA.sign or forgets_opener) else []
+        is_bare = form.sign == LLAMA.sign if self._structured else accepts_bare_json(form)
+        return ["{"] if self._tools and is_bare else []
 
     def _skip_space(self) -> Parse[None]:
         yield from self._in.peek()
@@ -268,7 +300,7 @@ class MessageParser:
         scan = self._in
         before = self.calls
         has_opener = mark == form.opener
-        marked = has_opener and not _AMBIGUOUS_OPENER.fullmatch(mark)
+        marked = has_opener and not is_ambiguous(mark)
         joint = (form.joint or "").strip()
         scan.taken = []
         fenced = listed = ""
@@ -299,6 +331,47 @@ class MessageParser:
         elif not (self._structured and marked):
             # Emit the unparsed text. This is skipped under a grammar, where such text can only be a truncated call.
             sink("".join(scan.taken[settled:]))
+
+    def _wrapped_calls(self) -> Parse[None]:
+        """Parse content that consists only of JSON calls in `WRAPPERS`. Any other content is left unconsumed."""
+        scan, calls, is_closed = self._in, [], False
+        scan.taken = []
+        while opener := (yield from scan.accept(*(each for each in WRAPPERS if each not in self._openers))):
+            listed = yield from scan.accept("[")
+            call = None
+            while (yield from scan.accept("{")) and (call := (yield from self._wrapped_call())):
+                calls.append(call)
+                yield from scan.accept(",")
+            yield from scan.accept(listed and "]")
+            is_closed = bool(call and (yield from scan.accept(WRAPPERS[opener])))
+            if not is_closed:
+                break
+        if is_closed and not (yield from scan.peek()):
+            for name, arguments in calls:
+                self._begin(name, arguments)
+            yield from self._skip_space()
+        else:
+            scan.rewind()
+
+    def _wrapped_call(self) -> Parse[tuple[str, str] | None]:
+        """Parse the rest of a JSON object, and return its name and arguments if it is a call of an offered tool.
+
+        Parsing stops at the first sign of other JSON, so that such a code block is still streamed.
+        """
+        scan, form, name, arguments = self._in, self._form, "", None
+        while (yield from scan.sees('"')):
+            key = yield from self._value()
+            if key not in (*form.name_keys, *form.arguments_keys, *CALL_METADATA_KEYS):
+                return None
+            yield from scan.accept(":")
+            value = yield from self._value()
+            if key in form.arguments_keys:
+                arguments = loads(value, None) if isinstance(value, str) else value
+            elif key in form.name_keys and (name := str(value)) not in self._tools:
+                return None
+            yield from scan.accept(",")
+        is_call = name and isinstance(arguments, dict) and (yield from scan.accept("}"))
+        return (name, dumps(arguments)) if is_call else None
 
     def _cut_tag(self, tag: str) -> Parse[None]:
         """Consume a partial ``tag`` at the end of the response."""
@@ -362,13 +435,9 @@ class MessageParser:
             yield from scan.accept(":")
             if key and key == form.wrapper_key and (yield from scan.accept("{")):
                 yield from self._json_call(replace(form, wrapper_key=""), marked=marked)
-            elif key not in (form.arguments_key, "arguments", "parameters") or begun:
+            elif key not in form.arguments_keys or begun:
                 value = yield from self._value()
-                if (
-                    key in (form.name_key, "name", "tool_name")
-                    and isinstance(value, str)
-                    and TOOL_NAME.fullmatch(value)
-                ):
+                if key in form.name_keys and isinstance(value, str) and TOOL_NAME.fullmatch(value):
                     name = value if marked or value in self._tools else ""
             elif name and (yield from scan.sees("{")):
                 begun = True

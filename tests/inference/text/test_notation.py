@@ -19,6 +19,7 @@ from meshd.inference.text.worker.template import ChatTemplate
 from meshd.inference.worker.decoding.masks import Masks, byte_table, compile_grammar
 from tests.devices.supplies.cache import llama_source
 from tests.fakes.chain import SESSION
+from tests.inference.text.lazy_checks import lazy_constraint, rejected
 from tests.inference.text.made_up_templates import TEMPLATES
 from tests.inference.text.made_up_templates import template as made_up
 from tests.inference.text.tokenizers_on_disk import byte_level
@@ -142,6 +143,13 @@ def assert_calls_can_be_forced(template):
     assert not said.content, text
 
 
+def assert_chosen_calls_are_checked(template):
+    constraint = lazy_constraint(template.notation.tools or DESCRIBED, SCHEMAS)
+    assert rejected(constraint, written(template, "", TEXT, [WEATHER, WRITE])[0]) is None
+    wrong, _ = written(template, "", "", [CLOCK, (WEATHER[0], {"days": "many"})])
+    assert "many" not in wrong or "many" in rejected(constraint, wrong), wrong
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_a_made_up_notation_is_learned(name):
@@ -149,6 +157,8 @@ def test_a_made_up_notation_is_learned(name):
     assert template.notation.tools.shows == "all"
     assert not misread(template)
     assert_calls_can_be_forced(template)
+    if name != "json-in-a-string":  # The grammar makes such a model write an object.
+        assert_chosen_calls_are_checked(template)
     prose = 'See [1], {"name": "Ada"} and <b>f(x=1)</b>:\n```json\n[{"name": "Bo"}]\n```'
     assert parsed(template, prose).content == prose
 
@@ -167,6 +177,7 @@ def test_every_template_of_llama_cpp_is_parsed_back():
         if labels := misread(template):
             faults[path.stem] = labels
         assert_calls_can_be_forced(template)
+        assert_chosen_calls_are_checked(template)
     assert faults == EXCEPTIONS
     assert with_calls >= 69
 

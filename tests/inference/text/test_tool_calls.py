@@ -168,6 +168,20 @@ SAMPLES = [  # format, answer, reasoning, content, number of calls
     (HERMES, f"{CALL}\n</tool_call>", "", "", 1),
     (K2, K2_CALL, "", "", 1),
     (GEMMA, f"<|tool_call>:go{QUOTED}<tool_call|>", "", "", 1),
+    # a response that is only a code block or <tools> tags
+    (HERMES, f"<think>So.</think>\n```json\n{CALL}\n```\n", "So.", "", 1),
+    (HERMES, f"<tools>\n{CALL}\n</tools>\n<tools>{CALL}\n{CALL}</tools>", "", "", 3),
+    (LLAMA, f"```json\n[{BARE}, {BARE}]\n```", "", "", 2),
+    (HERMES, f"```json\n{{}}\n```\n<tool_call>{CALL}", "", "```json\n{}\n```", 1),
+    *(
+        (HERMES, text, "", text, 0)
+        for text in (
+            f"For example:\n```json\n{CALL}\n```",
+            f"```json\n{CALL}\n```\nis an example.",
+            f'```json\n[{CALL}, {{"name": "stay", "arguments": {{}}}}]\n```',
+            '<tools>{"name": "go", "description": "Go.", "parameters": {}}</tools>',
+        )
+    ),
     # calls in the thought
     (XML, f"<think>So.\n{XML_CALL}", "So.", "", 1),
     (HERMES, f"<think>So.<tool_call>{CALL}</tool_call></think>Wait.", "So.", "Wait.", 1),
@@ -214,6 +228,11 @@ def test_split_at_any_byte_it_is_the_same_call(sample: tuple[ToolFormat, str, st
     assert parsed(form, [data], parallel=False).calls == whole.calls[:1]
     for at in range(len(data)):
         assert parsed(form, [data[:at], data[at:]]) == whole
+
+
+def test_a_code_block_of_other_json_is_streamed():
+    for text in ('```json\n{"name": "Ada", "age', '```json\n{"rows": [1'):
+        assert MessageParser(HERMES, TOOLS).push(text).content == text
 
 
 @pytest.mark.slow

@@ -17,8 +17,9 @@ import msgspec
 
 from meshd.errors import GrammarFailed
 from meshd.inference.engine import MAX_GRAMMAR_BYTES, Constraint
-from meshd.inference.text.grammar import AnswerGrammar, Subgrammar
+from meshd.inference.text.grammar import CallGrammar, Grammar, Subgrammar
 from meshd.inference.text.json_schema import enforceable
+from meshd.inference.text.lazy_grammar.calls import lazy_grammar
 from meshd.inference.text.relaxation import relaxed
 from meshd.vocabulary import SessionId
 
@@ -104,11 +105,13 @@ def byte_table() -> MaskVocabulary:
     return vocabulary
 
 
-def compile_grammar(grammar: AnswerGrammar) -> bytes:
-    """Compile and validate a grammar, and return it serialised for `Constraint.grammar`.
+def compile_grammar(grammar: Grammar) -> bytes:
+    """Compile and validate a grammar, and return it serialised for `Constraint`.
 
     Raises GrammarFailed, which names the request field that is at fault.
     """
+    if isinstance(grammar, CallGrammar):
+        return _compile_lazy(grammar)
     parts, param = [], None
     dropped: set[str] = set()
     try:
@@ -120,6 +123,16 @@ def compile_grammar(grammar: AnswerGrammar) -> bytes:
         return _checked([{"lark_grammar": grammar.lark}, *parts], markup=grammar.markup, dropped=sorted(dropped))
     except Exception as error:  # The GBNF parser raises a bare Exception.
         raise GrammarFailed(f"{param} cannot be enforced: {str(error)[:300]}", param=param) from error
+
+
+def _compile_lazy(request: CallGrammar) -> bytes:
+    try:
+        grammar = lazy_grammar(request, _is_enforceable)
+        for lark in (grammar.trigger, grammar.call):
+            _checked([{"lark_grammar": lark}])
+    except (ValueError, RecursionError) as error:
+        raise GrammarFailed(f"{request.param} cannot be enforced: {str(error)[:300]}", param=request.param) from error
+    return grammar.encoded()
 
 
 class _Unenforceable(ValueError):

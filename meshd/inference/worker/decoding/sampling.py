@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +27,9 @@ from msgspec import structs
 from meshd import system
 from meshd.errors import BadTensor, EngineFailed, GrammarFailed
 from meshd.inference.engine import Choice, Constraint, Run, Sampling
+from meshd.inference.text.piece_table import PieceTable
 from meshd.inference.worker.decoding import noise
+from meshd.inference.worker.decoding.call_checker import CallChecker
 from meshd.inference.worker.decoding.masks import Masks, MaskVocabulary
 from meshd.inference.worker.decoding.suppression import suppressed_ids, without
 from meshd.inference.worker.stage import NoiseScan
@@ -35,7 +38,7 @@ from meshd.vocabulary import SessionId
 Array = Any  # numpy is not type-checked here (see pyproject.toml).
 
 _WIDTHS = (1024, 16384)
-"""top_p first tries these numbers of top candidates, because a full sort takes 12 ms for 49,152 logits."""
+"""top_p and lazy grammars first try these numbers of top candidates, because a full sort takes 12 ms for 49,152 logits."""
 # The top_p fast path skips at most this much probability mass, so at most this fraction of samples needs the slow path.
 _MAX_TAIL_MASS = 0.02
 # A cumulative probability within this margin of top_p is too close to call, and falls back to the exact method. The
@@ -59,6 +62,7 @@ class LogitSampler:
     def __init__(self, folder: Path, vocab_size: int, scan: NoiseScan | None = None) -> None:
         self._scan = scan or noise.reaching
         self._masks = Masks(vocab_size, lambda: _token_table(folder, vocab_size))
+        self._calls = CallChecker(lambda: _piece_table(folder).piece)
         self._suppressed = suppressed_ids(folder, vocab_size)
 
     def choices(self, run: Run, logits: Array, position: int, earlier: Sequence[Choice]) -> list[Choice]:
@@ -68,17 +72,26 @@ class LogitSampler:
             return draw(logits, position + run.left_out, run.sampling or Sampling(), history, scan=self._scan)
         choices = list(earlier)
         for at, row in enumerate(logits, position):
-            choices.append(sample_constrained(row, at, run, choices, self._masks, scan=self._scan))
+            choices.append(sample_constrained(row, at, run, choices, self._masks, calls=self._calls, scan=self._scan))
         return choices[len(earlier) :]
 
     def drop(self, session: SessionId) -> None:
         self._masks.drop(session)
+        self._calls.drop(session)
 
 
 def _token_table(folder: Path, vocab_size: int) -> MaskVocabulary:
     from meshd.inference.text.worker.encoder import Encoder  # noqa: PLC0415  # Only grammars need it.
 
     table = Encoder(folder).table(vocab_size)
+    system.trim_heap()
+    return table
+
+
+def _piece_table(folder: Path) -> PieceTable:
+    from meshd.inference.text.worker.encoder import Encoder  # noqa: PLC0415  # Only grammars need it.
+
+    table = PieceTable(Encoder(folder).packed_tokens())
     system.trim_heap()
     return table
 
@@ -111,7 +124,14 @@ def draw(
 
 
 def sample_constrained(
-    row: Array, position: int, run: Run, earlier: Sequence[Choice], masks: Masks, *, scan: NoiseScan = noise.reaching
+    row: Array,
+    position: int,
+    run: Run,
+    earlier: Sequence[Choice],
+    masks: Masks,
+    *,
+    calls: CallChecker | None = None,
+    scan: NoiseScan = noise.reaching,
 ) -> Choice:
     """Sample one row of a constrained run. ``earlier`` holds the results of the run's preceding rows."""
     sampling, constraint = run.sampling or Sampling(), run.constraint or Constraint()
@@ -122,12 +142,34 @@ def sample_constrained(
             raise BadTensor(f"a token id outside 0..{len(row) - 1}")
     else:
         drawn = [choice.token for choice in earlier[len(run.targets) :]]
-        allowed, token = masks.allowed(run.session, constraint, run.history, drawn), free.argmax
-        if constraint.bias or not allowed[token] or not _is_greedy(sampling):
-            seen = Counter(sampling.counted((*run.prompt_tail, *run.history, *drawn)) if sampling.needs_history else ())
-            token = _sample_one(_masked(row, allowed, constraint), position, sampling, seen, scan)
+        seen = Counter(sampling.counted((*run.prompt_tail, *run.history, *drawn)) if sampling.needs_history else ())
+        scores, token = row, free.argmax
+        if constraint.needs_mask:
+            allowed = masks.allowed(run.session, constraint, run.history, drawn)
+            if constraint.bias or constraint.lazy_grammar or not allowed[token] or not _is_greedy(sampling):
+                scores = _masked(row, allowed, constraint)
+        if scores is not row or not _is_greedy(sampling):
+            token = _sample_one(scores, position, sampling, seen, scan)
+        if calls and constraint.lazy_grammar:
+            fitting = partial(calls.allowed, run.session, constraint, run.history + tuple(drawn))
+            if not fitting([token]):
+                token = _sample_one(_likeliest_fitting(scores, fitting), position, sampling, seen, scan)
     logprob, top = _logprobs(row, token, sampling.logprobs)
     return structs.replace(free, token=token, logprob=None if logprob == -np.inf else logprob, top=top)
+
+
+def _likeliest_fitting(scores: Array, fitting: Callable[[list[int]], Sequence[int]]) -> Array:
+    """Return ``scores`` masked to the likeliest tokens that a lazy grammar allows, or unchanged if it allows none.
+
+    The tokens are checked one by one, so unlikely ones are tried only if no likely one fits.
+    """
+    for width in (*_WIDTHS, len(scores)):
+        top = _largest(scores, width)
+        if ids := list(fitting(top[np.isfinite(scores[top])].tolist())):
+            masked = np.full_like(scores, -np.inf)
+            masked[ids] = scores[ids]
+            return masked
+    return scores
 
 
 def _masked(row: Array, allowed: bytearray, constraint: Constraint) -> Array:
