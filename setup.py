@@ -1,4 +1,4 @@
-"""Compiles meshd's kernels before the package is built. All other build settings are in pyproject.toml."""
+"""Compiles meshd's kernels and records its commit time. All other build settings are in pyproject.toml."""
 
 import contextlib
 import os
@@ -8,12 +8,13 @@ from pathlib import Path
 
 from setuptools import setup
 from setuptools.command.build_py import build_py
+from setuptools.command.egg_info import egg_info
 
 ROOT = Path(__file__).absolute().parent
 sys.path.insert(0, str(ROOT))
 
 from meshd.inference.llama_engine.kernels import build  # noqa: E402 - from this folder
-from meshd.install import compiler  # noqa: E402 - as well
+from meshd.install import build_order, compiler  # noqa: E402 - as well
 from meshd.install.terminal import say  # noqa: E402 - as well
 
 
@@ -62,6 +63,15 @@ class BuildWithKernels(build_py):
         super().run()
 
 
+class MetadataWithCommitTime(egg_info):
+    """A build step that adds the commit time to the metadata. A copy without git's files takes it from SOURCE_DATE_EPOCH."""
+
+    def run(self) -> None:
+        super().run()
+        dated = build_order.commit_time(ROOT) or build_order.parse_commit_time(os.environ.get("SOURCE_DATE_EPOCH", ""))
+        Path(self.egg_info, build_order.COMMIT_TIME_FILE).write_text(str(dated), encoding="ascii")
+
+
 if not has_a_cache():
     os.environ["XDG_CACHE_HOME"] = str(ROOT / "build/cache")
-setup(cmdclass={"build_py": BuildWithKernels}, setup_requires=requirements())
+setup(cmdclass={"build_py": BuildWithKernels, "egg_info": MetadataWithCommitTime}, setup_requires=requirements())

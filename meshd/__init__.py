@@ -3,4 +3,4 @@
 Start with `vocabulary` for the core data types, and then `daemon`, which wires all services together.
 """
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"

@@ -65,7 +65,7 @@ from meshd.install import overlay
 from meshd.install.upgrade import trial
 from meshd.install.upgrade.service import UpgradeService
 from meshd.install.upgrade.trial import BuildTrial
-from meshd.install.wheel import own_build
+from meshd.install.wheel import own_build, own_commit_time
 from meshd.links.identity import mesh_key, node_key
 from meshd.links.identity.block_list import BlockList
 from meshd.links.identity.mesh_key import KeyRing
@@ -133,7 +133,9 @@ def start(argv: Sequence[str], config: Config) -> int:
     console.addFilter(lambda _record: is_writable(sys.stderr))
     console.setFormatter(LineFormatter(timed=config.log_time))
     logging.basicConfig(handlers=[console, copy], level=config.log_level.upper(), force=True)
-    own_build()  # Identify the running build now, before an installation can replace its files.
+    # Identify the running build now, before an installation can replace its files.
+    own_build()
+    own_commit_time()
     following = NextRun(config)
     while ended := _run_with_restarts(argv, following, copy):
         failure = ""

@@ -19,6 +19,7 @@ from typing import Final
 from meshd import __version__
 from meshd.errors import LocalError
 from meshd.inference.llama_engine.kernels import build
+from meshd.install.build_order import COMMIT_TIME_FILE, commit_time, parse_commit_time
 
 
 def file_name(package: str, version: str) -> str:
@@ -27,6 +28,8 @@ def file_name(package: str, version: str) -> str:
 
 
 WHEEL_NAME: Final = file_name("meshd", __version__)
+# A node serves its wheel under each of these names, because the manuals of earlier releases give theirs as a URL.
+SERVED_NAMES: Final = (WHEEL_NAME, file_name("meshd", "0.2.0"), file_name("meshd", "0.1.0"))
 
 _PACKAGE: Final = Path(__file__).resolve().parent.parent
 _INFO: Final = f"meshd-{__version__}.dist-info"
@@ -75,6 +78,15 @@ def own_build() -> str:
     return build_hash(_package_files())
 
 
+@functools.cache
+def own_commit_time() -> int:
+    """Return the Unix time of this meshd's commit as it was at the first call, or 0 if it is unknown."""
+    try:
+        return parse_commit_time((_PACKAGE.parent / _INFO / COMMIT_TIME_FILE).read_text("ascii", errors="replace"))
+    except OSError:
+        return commit_time(_PACKAGE.parent)
+
+
 def build_hash(files: Iterable[tuple[str, bytes]]) -> str:
     """Hash a wheel's files, given in name order. The wheel's own bytes would vary with the zlib version."""
     total = hashlib.sha256()
@@ -96,6 +108,7 @@ def _metadata_files() -> dict[str, bytes]:
     texts = {name: installed.read_text(name) for name in ("METADATA", "entry_points.txt", "licenses/LICENSE")}
     # An editable install's metadata may have an outdated version.
     texts["METADATA"] = re.sub(r"(?m)^Version: .*", f"Version: {__version__}", texts["METADATA"] or "", count=1)
+    texts[COMMIT_TIME_FILE] = str(own_commit_time())
     return {f"{_INFO}/{name}": text.encode() for name, text in texts.items() if text}
 
 

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from meshd import __version__
 from meshd.install.wheel import file_name
 from tests import rooms
 from tests.devices.machines.devices import PATIENCE_S
@@ -66,9 +67,8 @@ def serves_as_unit(room, server):
 
 
 def is_released(room, server):
-    """Both builds have one version number, but only today's gives its reasons a code."""
     with room.client(server) as client:
-        return "reason_code" not in client.get("/status")
+        return client.get("/status")["version"] != __version__
 
 
 def test_units_of_the_third_release_are_upgraded_under_streams(tmp_path):

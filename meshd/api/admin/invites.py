@@ -35,7 +35,7 @@ from meshd.inference.llama_engine.kernels import build, on_demand
 from meshd.install import offer
 from meshd.install.bootstrap import OFFER_PATH, PYTHON_BY_WINGET
 from meshd.install.downloads import CHUNK_BYTES
-from meshd.install.wheel import WHEEL_NAME, own_wheel
+from meshd.install.wheel import SERVED_NAMES, WHEEL_NAME, own_wheel
 from meshd.install.without_python import fetching_python
 from meshd.links.identity import mesh_key
 from meshd.links.identity.mesh_key import KeyRing, MeshKey
@@ -141,7 +141,7 @@ class InviteApi:
     def _for_newcomers(self) -> list[Route]:
         return [
             Route("POST", "/join", Right.NONE, self._redeem, body_bytes=1024),
-            Route("GET", f"/{WHEEL_NAME}", Right.NONE, self._download),
+            *(Route("GET", f"/{name}", Right.NONE, self._download) for name in SERVED_NAMES),
             Route("GET", OFFER_PATH, Right.NONE, self._offered),
             Route("GET", "/kernels", Right.NONE, self._kernels),
         ]

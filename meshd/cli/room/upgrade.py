@@ -28,6 +28,7 @@ from meshd.errors import LocalError, MeshdError, PeerError, StateError
 from meshd.inference.llama_engine.kernels.build import BY_FILE, TARGETS, find
 from meshd.install import chosen_llama, overlay
 from meshd.install.bootstrap import PIP_TIMEOUT_S, InstallFailed
+from meshd.install.build_order import is_older
 from meshd.install.llama_choice import LlamaChoice
 from meshd.install.upgrade import mailbox
 from meshd.install.upgrade.messages import (
@@ -40,7 +41,7 @@ from meshd.install.upgrade.messages import (
     TryBuild,
 )
 from meshd.install.upgrade.trial import HAND_OVER_S
-from meshd.install.wheel import own_build, own_wheel, with_kernels
+from meshd.install.wheel import own_build, own_commit_time, own_wheel, with_kernels
 from meshd.links.codec import Packed
 from meshd.status.documents import PeerEntry
 from meshd.status.model import ModelState
@@ -107,19 +108,21 @@ def _own_build(rollout: Rollout, me: PeerEntry, folder: Path) -> BuildWheel:
     place = overlay.current(folder)
     if place is not None and overlay.has_build(place) and not overlay.is_entered():
         return rollout.fetch(me)
-    return BuildWheel(__version__, own_build(), own_wheel(), chosen_llama.current())
+    return BuildWheel(__version__, own_build(), own_wheel(), chosen_llama.current(), own_commit_time())
 
 
 def _newest(rollout: Rollout, build: BuildWheel, others: list[PeerEntry]) -> BuildWheel:
-    source, version = None, build.version
+    """Return ``build``, or fetch a newer one from the node that runs the newest."""
+    source = None
+    newest: BuildWheel | NodeBuild = build
     for peer in others:
-        if (runs := rollout.build_of(peer)) is not None and _is_older(version, runs.version):
-            source, version = peer, runs.version
-    if source is None:
+        if (runs := rollout.build_of(peer)) is not None and is_older(newest, runs):
+            source, newest = peer, runs
+    if source is None or newest.build == build.build:
         return build
-    typer.echo(f"{source.name} runs {version}; fetching it from there", err=True)
-    newest = rollout.fetch(source)
-    return structs.replace(newest, llama=build.llama or newest.llama)
+    typer.echo(f"{source.name} runs {_named(newest)}; fetching it from there", err=True)
+    fetched = rollout.fetch(source)
+    return structs.replace(fetched, llama=build.llama or fetched.llama)
 
 
 def _with_kernels_for(name: str, runs: NodeBuild, build: BuildWheel) -> BuildWheel:
@@ -138,13 +141,6 @@ def _with_kernels_for(name: str, runs: NodeBuild, build: BuildWheel) -> BuildWhe
             "(kernels) itself, as `meshd status` shows there"
         )
     return structs.replace(build, wheel=with_kernels(build.wheel, targets))
-
-
-def _is_older(version: str, than: str) -> bool:
-    from meshd.fleet.documents.answers import BuiltEnvironment
-    from meshd.fleet.packages.software import is_downgrade
-
-    return is_downgrade(BuiltEnvironment(version=than), version, 0)
 
 
 def _named(build: BuildWheel | NodeBuild) -> str:
@@ -355,8 +351,8 @@ def _why_left_alone(node: PeerEntry, runs: NodeBuild | None, build: BuildWheel, 
         return "its meshd is too old for this; docs/upgrade.md says how to upgrade it once by hand"
     if runs is None:
         return "the device does not answer; run this command again when it is back online"
-    if _is_older(build.version, runs.version) and not downgrade:
-        return f"the device runs the newer version {runs.version}; --downgrade replaces that version"
+    if runs.build != build.build and is_older(build, runs) and not downgrade:
+        return f"the device runs the newer version {_named(runs)}; --downgrade replaces that version"
     # A drained node cannot demonstrate that the new build serves requests.
     if node.is_draining and node.status.on_ac is False:
         return (

@@ -29,7 +29,6 @@ from meshd.fleet.packages.software import (
     MIN_FREE_DISK_MB,
     InstallOptions,
     extra_for,
-    is_downgrade,
     obstacle,
     wants_cuda,
 )
@@ -39,6 +38,7 @@ from meshd.fleet.work import Worker
 from meshd.inference.llama_engine.kernels.build import targets_of
 from meshd.install import kernels
 from meshd.install.bootstrap import PIP_TIMEOUT_S, TORCH_INDEX, InstallFailed
+from meshd.install.build_order import is_older
 from meshd.install.llama_choice import LlamaChoice
 
 RETRY_HINT: Final = "run this again to retry, or accept it with --no-engine (the device then only forwards requests)"
@@ -116,11 +116,7 @@ class Installer:
             extra=extra, system_site_packages=self._shares_system(worker), llama=chosen.name if chosen else ""
         )
         version = self._wheel_set.version
-        if (
-            stamp != facts.stamp
-            and not self._software_options.downgrade
-            and is_downgrade(has, version, self._wheel_set.dated)
-        ):
+        if stamp != facts.stamp and not self._software_options.downgrade and is_older(self._wheel_set, has):
             older = "an older commit" if has.version == version else version
             raise DeviceFailed(
                 f"this would downgrade meshd {has.version} to {older}; update the meshd here, or pass --downgrade"

@@ -1,4 +1,4 @@
-"""Chooses a device's inference engine, checks its requirements, and detects downgrades. This module does no I/O."""
+"""Chooses a device's inference engine and checks its requirements. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from meshd.fleet.documents.answers import BuiltEnvironment, DeviceFacts
+from meshd.fleet.documents.answers import DeviceFacts
 from meshd.models.catalog import listed
 
 # This is the disk space needed for each pip extra, including its wheels.
@@ -102,15 +102,3 @@ def obstacle(extra: str, facts: DeviceFacts) -> str:
 def wants_cuda(facts: DeviceFacts) -> bool:
     """Return whether the device's torch should be the CUDA build."""
     return bool(facts.nvidia and (facts.disk_free_mb >= CUDA_DISK_MB or facts.software.cuda))
-
-
-def is_downgrade(installed: BuiltEnvironment, version: str, dated: int) -> bool:
-    """Return whether ``version`` is older than the installed meshd. Commit times break a tie, if both are known."""
-    theirs, ours = _order(installed.version), _order(version)
-    return ours < theirs or (ours == theirs and 0 < dated < installed.dated)
-
-
-def _order(version: str) -> tuple[list[int], int, int]:
-    release, phase, number = re.findall(r"(\d+(?:\.\d+)*)\.?([a-z]*)(\d*)", version)[0]
-    numbers = [int(part) for part in re.sub(r"(\.0)+$", "", release).split(".")]
-    return numbers, {"dev": -4, "a": -3, "b": -2, "rc": -1, "post": 1}.get(phase, 0), int(number or 0)

@@ -24,8 +24,8 @@ from meshd.fleet.device import pip
 from meshd.fleet.progress import ProgressTable
 from meshd.inference.llama_engine.kernels.build import BY_FILE, Target
 from meshd.install.bootstrap import InstallFailed, download_pip
-from meshd.install.shell import run
-from meshd.install.wheel import WHEEL_NAME, own_wheel, with_kernels
+from meshd.install.build_order import COMMIT_TIME_FILE, commit_time, parse_commit_time
+from meshd.install.wheel import WHEEL_NAME, own_commit_time, own_wheel, with_kernels
 from meshd.system.deletion import delete_own
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -86,7 +86,8 @@ class WheelSet:
         if not self.is_built:
             return f"{self.version} (this checkout, not built yet)"
         rows = _about(self.own, "RECORD").decode().splitlines()
-        sources = [row for row in rows if row.partition(",")[0].rpartition("/")[2] not in (*BY_FILE, "WHEEL", "RECORD")]
+        ignored = (*BY_FILE, COMMIT_TIME_FILE, "WHEEL", "RECORD")
+        sources = [row for row in rows if row.partition(",")[0].rpartition("/")[2] not in ignored]
         record = short_hash(sorted(sources))
         text = f"{record} {extra} {system_site_packages} {sorted(wheel.name for wheel in self.others)}{llama}"
         return f"{self.version}-{hashlib.sha256(text.encode()).hexdigest()[:12]}"
@@ -178,13 +179,20 @@ def load(found: Sequence[Path], place: Path, cache: Path) -> WheelSet:
     own = [wheel for wheel in found if wheel.name.startswith("meshd-")]
     others = tuple(wheel for wheel in found if wheel not in own)
     if own:
-        return WheelSet(own[0], others, is_supplied=True)
+        return WheelSet(own[0], others, _commit_time_of(own[0]), is_supplied=True)
     if not _is_checkout(ROOT):
         (place / WHEEL_NAME).write_bytes(own_wheel())
-        return WheelSet(place / WHEEL_NAME, others)
-    committed = run(["git", "--git-dir", ROOT / ".git", "log", "-1", "--format=%ct"]).last_line
+        return WheelSet(place / WHEEL_NAME, others, own_commit_time())
     kept = cache / f"meshd-{_source_hash(ROOT)}" / WHEEL_NAME
-    return WheelSet(kept, others, int(committed) if committed.isdecimal() else 0, ROOT)
+    return WheelSet(kept, others, commit_time(ROOT), ROOT)
+
+
+def _commit_time_of(wheel: Path) -> int:
+    """Return the commit time in a wheel of meshd, or 0 if it has none."""
+    try:
+        return parse_commit_time(_about(wheel, COMMIT_TIME_FILE).decode(errors="replace"))
+    except LocalError:
+        return 0
 
 
 def _is_checkout(folder: Path) -> bool:
@@ -210,8 +218,9 @@ def build(source: Path, place: Path) -> Path:
         for name in _BUILD_FILES:
             shutil.copy(source / name, copy)
         shutil.copytree(source / "meshd", copy / "meshd", ignore=shutil.ignore_patterns("__pycache__"))
+        variables = {"SOURCE_DATE_EPOCH": str(commit_time(source))}
         try:
-            pip.call(["wheel", "--no-deps", "-w", place, copy], Path(folder))
+            pip.call(["wheel", "--no-deps", "-w", place, copy], Path(folder), env=variables)
         except InstallFailed as failed:
             raise LocalError(f"no wheel can be built from {source} ({failed}); put one into --wheels DIR") from None
     return next(place.glob("meshd-*.whl"))

@@ -15,6 +15,8 @@ MAX_TRIAL_S: Final = 86_400
 
 BuildHash = Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 Version = Annotated[str, Meta(pattern=r"\A[0-9][0-9A-Za-z.+]{0,63}\Z")]
+# This is the Unix time of a build's commit, or 0 if it is unknown.
+CommitTime = Annotated[int, Meta(ge=0, lt=10**12)]
 Reason = Annotated[str, Meta(max_length=1000)]
 Phase = Literal["idle", "preparing", "prepared", "leaving", "trial"]
 
@@ -37,7 +39,7 @@ class NodeBuild(Packed, frozen=True):
     ``refusal`` explains why the node rejects builds from the requester, ``failure`` why its last upgrade failed, and
     ``trouble`` why one of its models failed. ``kernels`` lists the kernel libraries that it can run, best first.
     ``llama`` names its llama.cpp, and ``llama_misfit`` says why it cannot take the one in `AskBuild`. Older nodes omit
-    these three fields.
+    these three fields and ``dated``.
     """
 
     KIND: ClassVar[str] = "upgrade.build"
@@ -51,6 +53,7 @@ class NodeBuild(Packed, frozen=True):
     kernels: Annotated[tuple[Annotated[str, Meta(max_length=64)], ...], Meta(max_length=32)] | None = None
     llama: Annotated[str, Meta(pattern=NAME_PATTERN)] | None = None
     llama_misfit: Reason = ""
+    dated: CommitTime = 0
 
 
 class AskWheel(Packed, frozen=True):
@@ -71,6 +74,7 @@ class BuildWheel(Packed, frozen=True):
     build: BuildHash
     wheel: Annotated[bytes, Meta(max_length=32 << 20)]
     llama: LlamaChoice | None = None
+    dated: CommitTime = 0
 
 
 class TryBuild(Packed, frozen=True):

@@ -24,7 +24,7 @@ from meshd.install.downloads import Downloads
 from meshd.install.llama_choice import PINNED, LlamaChoice
 from meshd.install.upgrade import builds, consent, mailbox, trial
 from meshd.install.upgrade.messages import AskBuild, AskWheel, BuildVerdict, BuildWheel, NodeBuild, Phase, TryBuild
-from meshd.install.wheel import own_build, own_wheel, with_kernels
+from meshd.install.wheel import own_build, own_commit_time, own_wheel, with_kernels
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.system.state_folder import write_whole
@@ -162,7 +162,7 @@ class UpgradeService:
     async def _handle_request_untrusted(self, sender: NodeId, order: Message, *, refusal: str) -> Message:
         if order.kind == AskWheel.KIND:
             wheel = await trio.to_thread.run_sync(lambda: with_kernels(own_wheel(), build.TARGETS))
-            return BuildWheel(__version__, own_build(), wheel, chosen_llama.current()).message()
+            return BuildWheel(__version__, own_build(), wheel, chosen_llama.current(), own_commit_time()).message()
         misfit = ""
         if order.kind == AskBuild.KIND:
             if offered := AskBuild.read_untrusted(order).llama:
@@ -181,7 +181,16 @@ class UpgradeService:
         refusal, failure, problem = (text[:1000] for text in (refusal, self._failure, self._problem()))
         llama = (chosen_llama.current() or PINNED).name
         return NodeBuild(
-            __version__, own_build(), self._phase, refusal, failure, problem, _own_kernels(), llama, misfit
+            __version__,
+            own_build(),
+            self._phase,
+            refusal,
+            failure,
+            problem,
+            _own_kernels(),
+            llama,
+            misfit,
+            own_commit_time(),
         ).message()
 
     def _begin(self, sent: BuildWheel, sender: NodeId, by: str) -> None:

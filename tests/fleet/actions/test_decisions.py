@@ -230,7 +230,8 @@ def test_a_wheel_holds_nothing_that_an_earlier_build_left(tmp_path: Path, monkey
     place.mkdir()
     seen: list[str] = []
 
-    def pip(words: list[Path], _scratch: Path) -> None:
+    def pip(words: list[Path], _scratch: Path, env: dict[str, str]) -> None:
+        assert env == {"SOURCE_DATE_EPOCH": "0"}
         copy = words[-1]
         seen.extend(str(path.relative_to(copy)) for path in copy.rglob("*") if path.is_file())
         (place / "meshd-1-py3-none-any.whl").touch()

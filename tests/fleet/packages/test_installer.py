@@ -16,11 +16,12 @@ from meshd.fleet.documents.node import SeenNode
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger
 from meshd.fleet.packages import wheels
-from meshd.fleet.packages.software import InstallOptions, is_downgrade
+from meshd.fleet.packages.software import InstallOptions
 from meshd.fleet.preparations import preparations
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet
 from meshd.install.bootstrap import InstallFailed
+from meshd.install.build_order import is_older
 from tests.fleet.actions.equipping import KEY, Asker, cargo
 from tests.fleet.documents import node_reading
 
@@ -167,7 +168,7 @@ def test_a_hung_daemon_is_killed_without_a_drain(equip):
     [("0.9", 9, True), ("0.10.0rc1", 9, True), ("0.10", 4, True), ("0.10", 0, False), ("0.10.1", 4, False)],
 )
 def test_a_downgrade_is_recognised(version, dated, older):
-    assert is_downgrade(BuiltEnvironment(version="0.10.0", dated=5), version, dated) is older
+    assert is_older(BuiltEnvironment(version, dated=dated), BuiltEnvironment("0.10.0", dated=5)) is older
 
 
 def test_a_hung_peer_does_not_fail_the_node_that_waits_for_its_verdict(tmp_path):

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.cli.room import invite
-from meshd.cli.room.upgrade import Rollout
+from meshd.cli.room.upgrade import Rollout, _newest
 from meshd.cli.shared import background
 from meshd.config import Config, as_given
 from meshd.errors import LocalError, UsageError
@@ -183,3 +183,32 @@ def test_a_rollback_names_its_cause_and_not_the_commands_own_refusal(monkeypatch
     rollout._until_it_serves.return_value = before
     with pytest.raises(LocalError, match=f": {shown}. The device was rolled back to 1"):
         Rollout._upgrade(rollout, read(PeerEntry, peer("n1", None)), before, BuildWheel("2", BUILD, WHEEL))
+
+
+def rollout_of(*running):
+    """Return a rollout that installs nothing, and a node for each of the ``running`` builds."""
+    builds_by_name = {f"n{number}": runs for number, runs in enumerate(running)}
+    rollout = Rollout(Mock(), Mock(), timeout_s=1, accept_gap=False)
+    rollout.build_of = lambda node: builds_by_name[node.name]
+    rollout.fetch = lambda node: BuildWheel("1", builds_by_name[node.name].build, WHEEL)
+    rollout._upgrade = Mock()
+    return rollout, [read(PeerEntry, peer(name, None) | {"name": name}) for name in builds_by_name]
+
+
+@pytest.mark.parametrize(
+    ("version", "dated", "is_newer"),
+    [("1", 6, True), ("1", 5, False), ("1", 4, False), ("1", 0, False), ("2", 4, True), ("0.9", 6, False)],
+)
+def test_a_newer_build_is_fetched_and_replaced_only_by_a_downgrade(version, dated, is_newer):
+    own = BuildWheel("1", BUILD, WHEEL, dated=5)
+    rollout, nodes = rollout_of(NodeBuild(version, "0" * 64, "idle", dated=dated))
+    assert (_newest(rollout, own, nodes) != own) == is_newer
+    rollout.run(own, nodes, downgrade=False)
+    assert rollout._upgrade.called != is_newer
+    rollout.run(own, nodes, downgrade=True)
+    assert rollout._upgrade.called
+
+
+def test_the_latest_commit_in_the_room_is_fetched():
+    rollout, nodes = rollout_of(*(NodeBuild("1", str(dated) * 64, "idle", dated=dated) for dated in (6, 8, 7)))
+    assert _newest(rollout, BuildWheel("1", BUILD, WHEEL, dated=5), nodes).build == "8" * 64
