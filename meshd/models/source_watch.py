@@ -2,7 +2,8 @@
 
 An import opens its files many times, in several threads and processes. Keeping them open would protect against a
 rename, but not against an in-place write. This module therefore compares each file's metadata before the first read and
-after the last. These functions block.
+after the last. A new ctime alone is ambiguous: `chmod` causes it, and so does a write whose mtime was restored. A checksum
+decides that case. These functions block.
 """
 
 from __future__ import annotations
@@ -15,12 +16,15 @@ from time import sleep, time_ns
 from typing import Final, NamedTuple
 
 from meshd.errors import ModelRefused
+from meshd.models.storage.checksums import new_checksum
 
 _SECOND_NS: Final = 10**9
 # File timestamps have a resolution of one kernel tick on most file systems, and of up to two seconds on those that
 # store only whole seconds, such as FAT.
 _FINE_RESOLUTION_NS: Final = 16 * 10**6
 _COARSE_RESOLUTION_NS: Final = 2 * _SECOND_NS
+# Larger files get a checksum only in an import's second attempt, because every import would otherwise read them twice.
+_SMALL_FILE_BYTES: Final = 64 << 20
 
 
 class SourceChanged(ModelRefused):
@@ -30,6 +34,10 @@ class SourceChanged(ModelRefused):
         super().__init__(
             f"{path} changed during the import, so nothing was stored: try again when it is no longer being written"
         )
+
+
+class SourceTouched(SourceChanged):
+    """Only the ctime of a file without a checksum has changed. Repeat the import with `SourceWatch.checksums_all`."""
 
 
 class FileVersion(NamedTuple):
@@ -57,7 +65,10 @@ class SourceWatch:
     """Remembers the versions of the files that an import reads, and raises SourceChanged if one differs later."""
 
     def __init__(self) -> None:
+        self.checksums_all = False
         self._versions: dict[Path, FileVersion | None] = {}
+        self._checksums: dict[Path, bytes | None] = {}
+        self._is_guarding = False
 
     def add(self, *paths: Path) -> None:
         """Start to watch files, which need not exist. Call this before their first read."""
@@ -65,10 +76,13 @@ class SourceWatch:
         self._versions |= added
         if wait_ns := max((_racy_ns(version) for version in added.values() if version), default=0):
             sleep(wait_ns / _SECOND_NS)
+        for path, version in added.items():
+            if self._is_guarding and version and (self.checksums_all or version.size_bytes <= _SMALL_FILE_BYTES):
+                self._checksums[path] = _checksum(path)
 
     def check(self, path: Path) -> None:
-        """Raise SourceChanged if a watched file has changed."""
-        if version_of(path) != self._versions[path]:
+        """Raise SourceChanged if a watched file has changed in more than its ctime, which `guarding` checks."""
+        if _without_ctime(version_of(path)) != _without_ctime(self._versions[path]):
             raise SourceChanged(path)
 
     @contextmanager
@@ -77,18 +91,45 @@ class SourceWatch:
 
         SourceChanged replaces any other error of the block, because a half-written file can break a parser in any way.
         """
-        self._versions = {}
+        self._versions, self._checksums, self._is_guarding = {}, {}, True
         self.add(*paths)
         try:
             yield
         except Exception:
             self._check_all()
             raise
+        finally:
+            self._is_guarding = False
         self._check_all()
 
     def _check_all(self) -> None:
         for path in self._versions:
             self.check(path)
+        for path, version in self._versions.items():
+            if version_of(path) == version:
+                continue
+            if (checksum := self._checksums.get(path)) is None:
+                raise SourceTouched(path)
+            if _checksum(path) != checksum:
+                raise SourceChanged(path)
+
+
+def _without_ctime(version: FileVersion | None) -> FileVersion | None:
+    return version and version._replace(ctime_ns=0)
+
+
+def _checksum(path: Path) -> bytes | None:
+    """Return the checksum of a regular file's contents, or None if they cannot be read."""
+    checksum = new_checksum()
+    try:
+        if not path.is_file():
+            return None
+        with path.open("rb") as file:
+            while piece := file.read(1 << 20):
+                checksum.update(piece)
+    except OSError:
+        return None
+    return checksum.digest()
 
 
 def _racy_ns(version: FileVersion) -> int:

@@ -38,7 +38,7 @@ from meshd.models.gguf.embedder import embedder_in, missing_pooler_warning
 from meshd.models.names import find_model, is_imported
 from meshd.models.presets import NO_PRESET, set_preset
 from meshd.models.repair import repair_from_source
-from meshd.models.source_watch import SourceChanged
+from meshd.models.source_watch import SourceChanged, SourceTouched
 from meshd.models.sources.other_programs import (
     found_source,
     has_changed,
@@ -323,6 +323,13 @@ class _Pull:
         If ``seeks_new`` is true, also look for a vision projector that the stored model did not have before. If
         ``may_skip_copy`` is true and a local GGUF is unchanged since its import, the stored model is only verified.
         """
+        with suppress(SourceTouched):
+            return self._take_once(source, seeks_new=seeks_new, may_skip_copy=may_skip_copy)
+        self.warn(f"a file's attributes changed during the import, so {source.name} is read again")
+        self.context.watch.checksums_all = True
+        return self._take_once(source, seeks_new=seeks_new, may_skip_copy=may_skip_copy)
+
+    def _take_once(self, source: Source, *, seeks_new: bool, may_skip_copy: bool) -> StoredModel:
         turn = self.progress.turn(self.store.pull_lock(source.place), source.name, self.warn)
         with turn, self.store.downloads.running(self.context.download_key(source), source.name):
             self.store.sweep()  # Files left by crashed pulls may be using space that this pull needs.

@@ -17,6 +17,7 @@ from meshd.models.formats.manifest import SidecarRecord
 from meshd.models.formats.sidecars import Sidecar
 from meshd.models.gguf.reader import gguf_name
 from meshd.models.names import quantisation_in
+from meshd.models.source_watch import SourceTouched
 from meshd.models.sources.source import FilesBeside, PullContext, Source
 from meshd.models.storage.later_sidecar import add_sidecar
 from meshd.models.storage.store import StoredModel
@@ -59,8 +60,8 @@ class SidecarSource(ABC):
             try:
                 with self._context.watch.guarding(()):
                     found = self.bring(model.path, scratch)
-            except (LocalError, ModelNotFound):
-                if wanted is not None:
+            except (LocalError, ModelNotFound) as error:
+                if wanted is not None or isinstance(error, SourceTouched):
                     raise
                 return model  # The manifest does not list this optional file, so an unreachable source is not an error.
             if found is None or (wanted not in (None, found) and not seeks_new):

@@ -90,20 +90,49 @@ def make_source(kind, home, gguf):
     return str(name), arguments, file
 
 
-@pytest.mark.parametrize("change", [replace, rewrite, truncate, os.remove])
-@pytest.mark.parametrize(
+every_source = pytest.mark.parametrize(
     "kind",
     [
         *("file", "converted", "split", "folder", "quantised", "projector", "given projector"),
         *(pytest.param("draft head", marks=[pytest.mark.gguf, pytest.mark.slow]), "ollama", "hub cache"),
     ],
 )
+
+
+@pytest.mark.parametrize("change", [replace, rewrite, truncate, os.remove])
+@every_source
 def test_a_source_that_changes_is_refused(kind, change, *, home, gguf, store, monkeypatch):
     name, arguments, file = make_source(kind, home, gguf)
     before_first_read(monkeypatch, file, partial(change, file))
     with pytest.raises(ModelRefused, match="changed during the import"):
         pull(name, store, **arguments)
     assert store.names() == store.downloads.all() == []
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+@every_source
+def test_chmod_during_an_import_is_harmless(kind, is_large, *, home, gguf, store, monkeypatch):
+    def chmod_and_read(tensor):
+        file.chmod(0o600)
+        return pieces(tensor)
+
+    name, arguments, file = make_source(kind, home, gguf)
+    right = pull(name, ModelStore(home / "undisturbed"), **arguments).manifest
+    pieces = reader.GgufTensor.pieces
+    monkeypatch.setattr(reader.GgufTensor, "pieces", chmod_and_read)
+    if is_large:
+        monkeypatch.setattr(source_watch, "_SMALL_FILE_BYTES", 0)
+    found = pull(name, store, **arguments).manifest
+    assert (found.spec, found.projector, found.draft_head) == (right.spec, right.projector, right.draft_head)
+    assert store.downloads.all() == []
+
+
+def test_a_large_file_that_is_rewritten_with_its_old_mtime_is_read_again(home, store, monkeypatch):
+    monkeypatch.setattr(source_watch, "_SMALL_FILE_BYTES", 0)
+    folder = write_model(home / "mine", files=2)
+    first, second = sorted(folder.glob("*.safetensors"))
+    before_first_read(monkeypatch, second, partial(rewrite, first))
+    assert pull(str(folder), store).spec.digest == pull(str(folder), ModelStore(home / "fresh")).spec.digest
 
 
 @pytest.mark.parametrize("name", ["config.json", "chat_template.jinja", "model-00001-of-00002.safetensors"])
