@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import meshd
-from meshd.install import bootstrap, overlay
+from meshd.install import bootstrap, overlay, wheel
 from meshd.node.leaving import forget_room
 
 pytestmark = pytest.mark.skipif(sys.prefix == sys.base_prefix, reason="the tests run in no virtual environment")
@@ -28,6 +28,26 @@ print(engines.location.engines_folder(), meshd.__file__, overlay.installed_pytho
     shown = subprocess.check_output([overlay.python_of(place), "-Ic", code], text=True).strip().split("|")
     assert Path(shown[0]).is_relative_to(tmp_path)
     assert shown[1:] == [meshd.__file__, str(overlay.installed_python()), ""]
+
+
+@pytest.mark.slow
+def test_a_node_with_a_read_only_installation_adds_the_upnp_library_to_its_overlay(tmp_path, monkeypatch):
+    files = {"upnp.py": b"", "upnp-1.dist-info/METADATA": b"Metadata-Version: 2.1\nName: upnp\nVersion: 1\n"}
+    library = tmp_path / wheel.file_name("upnp", "1")
+    library.write_bytes(wheel.pack("upnp-1.dist-info", files))
+    monkeypatch.setattr(os, "access", lambda *_: False)
+    place = overlay.for_node(tmp_path / "state", adds_engines=True)
+    code = """
+import sys, trio
+from meshd.install import engines
+from meshd.node.remote import library
+engines.requirements = {"remote": sys.argv[1:]}.get
+library._WAIT_S = 600
+assert not trio.run(lambda: library.LibraryInstaller(may_install=True).install(retry_now=True))
+import upnp
+print(upnp.__file__)"""
+    shown = subprocess.check_output([overlay.python_of(place), "-Ic", code, library], text=True)
+    assert Path(shown.strip()).is_relative_to(place)
 
 
 def test_the_next_one_keeps_the_engines_and_a_new_installation_ends_all(tmp_path, monkeypatch):

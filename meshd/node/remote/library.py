@@ -23,7 +23,11 @@ _IN_PROGRESS: Final = "the UPnP library is still being installed; run `meshd rem
 
 
 class LibraryInstaller:
-    """Runs pip in the node's virtual environment, one process at a time."""
+    """Runs pip in the node's virtual environment, one process at a time.
+
+    If the installation is read-only, as under the system service, that environment is the node's overlay
+    (`meshd.install.overlay.for_node`).
+    """
 
     def __init__(self, *, may_install: bool) -> None:
         self._may_install = may_install
