@@ -11,12 +11,15 @@ from unittest import mock
 import httpx
 import pytest
 
+from meshd.chain.reuse import disk
 from meshd.cli.local_room import LocalRoom
 from meshd.inference.llama_engine import devices, location
+from meshd.install import chosen_llama
+from meshd.install.llama_choice import BuildTarget, LlamaChoice
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
 from meshd.models.storage.store import ModelStore
 from tests.models.tiny_gguf import tiny_gguf
-from tests.released.checkout import FIFTH_RELEASE, RELEASES, SECOND_RELEASE, SIXTH_RELEASE, code_from
+from tests.released.checkout import FIFTH_RELEASE, RELEASES, SECOND_RELEASE, SEVENTH_RELEASE, SIXTH_RELEASE, code_from
 from tests.released.public_surface import answer, listed
 from tests.rooms import PATIENCE_S, ended, kv_types, meshd, noise, streamed, tried, until
 
@@ -82,9 +85,16 @@ def test_a_node_keeps_its_identity_its_invites_and_a_gguf_with_the_same_tokens(c
         assert "Traceback" not in noise(room, "n1")
 
 
-def test_a_models_kv_type_and_an_agents_instructions_outlast_the_upgrade(code_of):
-    model = "hash:4,step_ms=20"  # slow enough for the disk to pay
+@pytest.mark.parametrize(
+    ("commit", "options"), [(FIFTH_RELEASE, ""), (SEVENTH_RELEASE, ",state_kb=1")], ids=["spans", "snapshots"]
+)
+def test_a_models_kv_type_and_an_agents_instructions_outlast_the_upgrade(code_of, commit, options):
+    model = f"hash:4,step_ms=20{options}"  # slow enough for the disk to pay
     messages = [{"role": "system", "content": "Be brief. " * 70}, {"role": "user", "content": "Why?"}]
+
+    def is_saved():
+        spans = [file.span for file in disk._intact(list(node.home.rglob("*.span")))]
+        return {span.start == span.end for span in spans} == {False, bool(options)}  # A snapshot has no length.
 
     def ask_as_an_agent():
         until(lambda: kv_types(room) == ["q8"], "the model runs in q8")
@@ -97,13 +107,13 @@ def test_a_models_kv_type_and_an_agents_instructions_outlast_the_upgrade(code_of
         return said["choices"][0]["message"]["content"], said["usage"]["prompt_tokens_details"]["cached_tokens"]
 
     with LocalRoom("") as room:
-        with code_from(code_of(FIFTH_RELEASE)):
+        with code_from(code_of(commit)):
             node = room.add("n1")
         with room.client() as client:
             load = {"model": model, "room": True, "kv_type": "q8"}
             until(partial(tried, partial(client.post, "/admin/load", load)), "the node takes the model")
         text, cached = ask_as_an_agent()
-        until(lambda: list(node.home.rglob("*.span")), "the instructions are saved")
+        until(is_saved, "the instructions are saved")
         assert ended(room, "n1") == 0
 
         room.start("n1")
@@ -135,3 +145,20 @@ def test_a_model_that_was_stored_unproven_gets_its_trial_run_after_the_upgrade(c
         with room.client() as client:
             assert answer(client, tokens=[3, 4, 5])["digest"] == model.spec.digest
         assert "Traceback" not in noise(room, "n1")
+
+
+CHOOSE_LLAMA = """
+import pathlib, sys
+from meshd.install.chosen_llama import BuildTarget, LlamaChoice, location, record
+location.engines_folder = lambda: pathlib.Path(sys.argv[1])
+record(LlamaChoice(sys.argv[2], {sys.argv[2]: "a" * 64}, BuildTarget("Linux", "x86_64", ("avx2",))), pathlib.Path("a" * 16))
+"""
+
+
+def test_a_chosen_llama_cpp_stays_chosen_after_the_upgrade(code_of, tmp_path, monkeypatch):
+    name = f"custom-{'a' * 12}"
+    with code_from(code_of(SEVENTH_RELEASE)):
+        subprocess.run([sys.executable, "-c", CHOOSE_LLAMA, tmp_path, name], check=True)
+    monkeypatch.setattr(location, "engines_folder", lambda: tmp_path)
+    assert chosen_llama.current() == LlamaChoice(name, {name: "a" * 64}, BuildTarget("Linux", "x86_64", ("avx2",)))
+    assert location.chosen_folder() == tmp_path / "chosen" / ("a" * 16)
