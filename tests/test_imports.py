@@ -77,6 +77,7 @@ PURE = [
         "inference.llama_engine.": "stage_plan",
         "inference.llama_engine.tensor_parallel.": "balance",
         "inference.text.": "piece_table text detokenize tool_formats tool_parser grammar scanner reasoning tool_arguments",
+        "inference.text.lazy_grammar.": "lark shapes arguments calls compiled",
         "inference.text.notation.": "markup trials think_tags arguments calls learning",
         "inference.text.worker.": "conversation",
         "inference.worker.": "scheduler threads drafting copy_pieces",

@@ -12,14 +12,17 @@ from pathlib import Path
 from meshd.api.app import App
 from meshd.api.http.guards import Access, ApiKey, Guards
 from meshd.api.http.message import Right
+from meshd.directory import Directory
 from meshd.inference.text.text import TemplateFacts
 from meshd.inference.text.tool_formats import HERMES
-from tests.api.rig import SPEC, Rig, served
+from meshd.vocabulary import CAPABILITY_VERSION
+from tests.api.rig import SPEC, Rig, member, served
 from tests.devices.machines.provider import other_provider
 from tests.devices.supplies.agents import path_with_agents
 from tests.devices.supplies.cache import run
-from tests.fakes.chain import FakeChain
+from tests.fakes.chain import N1, FakeChain
 from tests.fakes.text import EOS, ByteText
+from tests.inference.text.lazy_checks import rejected
 
 KEY = "the-key-of-this-room"
 FILE = "greeting.txt"
@@ -53,6 +56,8 @@ class _ScriptedChain(FakeChain):
 
     def generate(self, request):
         answer = self.script(bytes(list(request.prompt)).decode())
+        if HERMES.opener in answer:  # The agent's tools have a grammar, which allows the scripted call.
+            assert rejected(request.constraint, answer) is None
         session = os.urandom(16).hex()  # the ids of calls follow from it
         return FakeChain((*answer.encode(), EOS), step=5, session=session).generate(request)
 
@@ -113,6 +118,7 @@ def workstation(home, script):
     run("sh", "-c", "git init && git add . && git commit -m Begin", cwd=machine.project, env=variables)
     text = ByteText(TemplateFacts(tools=HERMES))
     rig = Rig(_ScriptedChain(script=script), text, replace(SPEC, context=200_000))  # a token is a byte
+    rig.directory = Directory(N1).replace([member(N1, "n1", (0, 30), capability_version=CAPABILITY_VERSION)])
     guards = Guards(Access((ApiKey.of(KEY, Right.INFER),), trust_loopback=False))
     with (
         only_loopback(),

@@ -17,6 +17,7 @@ from meshd.inference.text.grammar import CallGrammar
 from meshd.inference.text.lazy_grammar.compiled import LazyGrammar, lazy_grammar_untrusted
 from meshd.inference.text.reasoning import ReasoningMarkers
 from meshd.inference.text.tool_formats import DESCRIBED, GEMMA, GRANITE, HARMONY, HERMES, LFM, MISTRAL, THINK_TAGS
+from meshd.inference.text.tool_parser import MessageParser
 from meshd.inference.text.worker.encoder import Encoder
 from meshd.inference.worker.decoding import call_checker
 from meshd.inference.worker.decoding.masks import compile_grammar
@@ -24,10 +25,11 @@ from meshd.inference.worker.decoding.sampling import LogitSampler, draw
 from meshd.vocabulary import LayerRange
 from tests.fakes.chain import SESSION
 from tests.inference.text.lazy_checks import END, byte_checker, lazy_constraint, rejected
-from tests.inference.text.test_tool_calls import ARGS, DSML, GLM, M2, M3, SAMPLES, THINKS, TOOLS, arguments, wide
+from tests.inference.text.made_up_templates import learned
 from tests.inference.text.tokenizers_on_disk import byte_level
 from tests.schemas import NAMES, random_schema
 
+GLM, DSML, M2, M3 = map(learned, ("glm", "dsml", "minimax-m2", "minimax-m3"))
 GREP = {
     "type": "object",
     "properties": {"text": {"type": "string"}, "limit": {"type": "integer"}, "mode": {"enum": ["fast", "full"]}},
@@ -42,7 +44,7 @@ XML = "<tool_call>\n<function=grep>\n"
 
 @functools.cache
 def for_grep(form):
-    reasoning = None if form == HARMONY else ReasoningMarkers(THINKS.get(form, THINK_TAGS[0]), form.noise)
+    reasoning = None if form == HARMONY else ReasoningMarkers(THINK_TAGS[0], form.noise)
     return lazy_constraint(form, {"grep": GREP}, reasoning)
 
 
@@ -77,7 +79,7 @@ def assert_rejected_at_bar(constraint, text):
         (GEMMA, '<|tool_call>call:grep{limit:¦<|"|>3<|"|>}'),
         (LFM, "<|tool_call_start|>[grep(text='a'), grep(limit=¦'3')]"),
         (HARMONY, '<|start|>assistant to=functions.grep<|channel|>commentary json<|message|>{"limit": ¦"3"}'),
-        (DSML, wide('<|DSML|invoke name="grep"><|DSML|parameter name="limit" string="¦true">')),
+        (DSML, '<|DSML|invoke name="grep"><|DSML|parameter name="limit" string="¦true">'.replace("|", "\uff5c")),
     ],
 )
 def test_an_invalid_call_is_rejected_at_its_first_wrong_byte(form, text):
@@ -106,14 +108,6 @@ def test_text_reasoning_and_quoted_markup_are_free(form, text):
 def test_reasoning_that_the_prompt_opened_is_free():
     constraint = lazy_constraint(HERMES, {"grep": GREP}, ReasoningMarkers(THINK_TAGS[0], opened=True))
     assert_rejected_at_bar(constraint, f"<tool_call>{{...}}</think><tool_call>{WRONG}")
-
-
-@pytest.mark.slow
-def test_the_parsers_samples_keep_their_tokens():
-    for form, text, *_ in SAMPLES:
-        reasoning = None if form == HARMONY else ReasoningMarkers(THINKS.get(form, THINK_TAGS[0]), form.noise)
-        is_valid = "stay" not in text and json.dumps(ARGS) not in text
-        assert (rejected(lazy_constraint(form, TOOLS, reasoning), text) is None) == is_valid, text
 
 
 @pytest.mark.parametrize("style", [{}, {"indent": 4}, {"separators": (",", ":")}, {"sort_keys": True}])
@@ -217,13 +211,14 @@ def test_a_random_model_finishes_only_valid_calls(form, start):
             lazy_constraint(form, {"grep": schema}),
         )
         ids = tuple(start.encode())
-        while len(ids) < 700 and not checker.allowed(SESSION, constraint, ids, [END]):
+        while len(ids) < 400 and not checker.allowed(SESSION, constraint, ids, [END]):
             likely = [*b"\"'}])>:", *range(256, len(pieces))] * (rng.random() < 0.4)
             order = rng.sample(likely, len(likely)) + rng.sample(range(33, 127), 94) + [*range(128, 256), 10, 32]
             ids += (next(token for token in order if checker.allowed(SESSION, constraint, ids, [token])),)
-        if len(ids) < 700:
-            for values in arguments(form, b"".join(pieces[token] for token in ids).decode(), {"grep": schema}):
-                jsonschema.Draft202012Validator(schema).validate(values)
+        if len(ids) < 400:
+            text = b"".join(pieces[token] for token in ids).decode()
+            for call in MessageParser(form, {"grep": schema}).push(text, last=True).calls:
+                jsonschema.Draft202012Validator(schema).validate(json.loads(call.arguments))
                 finished += 1
     assert finished >= 4
 

@@ -21,7 +21,7 @@ from meshd import system
 from meshd.errors import Busy, CallerError, ContextLengthExceeded, EngineFailed, GrammarFailed, ModelRefused
 from meshd.inference.text import child, client, messages
 from meshd.inference.text.client import GrammarCompiler, TextEngine
-from meshd.inference.text.grammar import AnswerGrammar, Subgrammar, response_grammar
+from meshd.inference.text.grammar import AnswerGrammar, CallGrammar, Subgrammar, response_grammar
 from meshd.inference.text.text import HashText
 from meshd.inference.text.tool_formats import HERMES
 from meshd.inference.worker.decoding.masks import compile_grammar
@@ -336,3 +336,20 @@ def test_without_a_tokenizer_there_are_ids_but_no_text(tmp_path: Path) -> None:
             assert refused.value.param == "messages"
 
     within(scenario)
+
+
+@pytest.mark.slow
+def test_a_lazy_grammar_and_its_failure_are_cached() -> None:
+    valid = CallGrammar(HERMES, (("go", "{}"),))
+    too_large = CallGrammar(HERMES, (("go", json.dumps({"properties": {"to": {"const": "a" * 600_000}}})),))
+
+    async def main() -> None:
+        async with trio.open_nursery() as nursery:
+            compiler = GrammarCompiler(nursery, print)
+            for _ in range(2):
+                assert await compiler.grammar(valid) == compile_grammar(valid)
+                with pytest.raises(GrammarFailed, match="tools cannot be enforced"):
+                    await compiler.grammar(too_large)
+                await compiler.aclose()
+
+    trio.run(main)

@@ -17,6 +17,7 @@ from meshd.inference.engine import Constraint
 from meshd.inference.text import tool_formats
 from meshd.inference.text.detokenize import Detokenizer
 from meshd.inference.text.grammar import Subgrammar, response_grammar
+from meshd.inference.text.reasoning import ReasoningMarkers
 from meshd.inference.text.tool_formats import (
     FORMATS,
     GEMMA,
@@ -36,6 +37,7 @@ from meshd.inference.text.tool_parser import MessageDelta, MessageParser, joined
 from meshd.inference.text.worker.tokenizer import TextModel
 from meshd.inference.worker.decoding.masks import Masks, byte_table, compile_grammar
 from tests.fakes.chain import SESSION
+from tests.inference.text.lazy_checks import lazy_constraint, rejected
 from tests.inference.text.made_up_templates import MINIMAX_TAG, TEMPLATES, learned
 from tests.inference.text.tokenizers_on_disk import byte_level
 from tests.schemas import random_schema
@@ -228,6 +230,14 @@ def test_split_at_any_byte_it_is_the_same_call(sample: tuple[ToolFormat, str, st
     assert parsed(form, [data], parallel=False).calls == whole.calls[:1]
     for at in range(len(data)):
         assert parsed(form, [data[:at], data[at:]]) == whole
+
+
+@pytest.mark.slow
+def test_a_lazy_grammar_allows_the_valid_samples():
+    for form, text, *_ in SAMPLES:
+        reasoning = None if form == HARMONY else ReasoningMarkers(THINKS.get(form, THINK_TAGS[0]), form.noise)
+        is_valid = "stay" not in text and json.dumps(ARGS) not in text
+        assert (rejected(lazy_constraint(form, TOOLS, reasoning), text) is None) == is_valid, text
 
 
 def test_a_code_block_of_other_json_is_streamed():

@@ -22,7 +22,7 @@ from meshd.inference.text.lazy_grammar.shapes import (
     ArrayShape,
     ObjectShape,
     Schema,
-    Shape,
+    ValueShape,
 )
 from meshd.inference.text.notation.markup import pattern_of
 from meshd.inference.text.tool_formats import KEY_SLOT, ToolFormat
@@ -50,7 +50,7 @@ _Keys = str | tuple[str, ...]
 
 
 def _members(
-    rules: Rules, shape: ObjectShape, member: Callable[[_Keys, Shape], _Member], comma: str, close: str
+    rules: Rules, shape: ObjectShape, member: Callable[[_Keys, ValueShape], _Member], comma: str, close: str
 ) -> str:
     """Return an expression for an object's members in any order, followed by ``close``.
 
@@ -80,7 +80,7 @@ def _members(
     return either([f"{rules.parametric(alternatives)}::0x0", "" if shape.required else close])
 
 
-def _items(shape: ArrayShape, item: Callable[[Shape], str], comma: str) -> str:
+def _items(shape: ArrayShape, item: Callable[[ValueShape], str], comma: str) -> str:
     """Return an expression for an array's items, without its brackets."""
     first = shape.prefix or ([shape.items] if shape.items and shape.max_items != 0 else [])
     rest = ""
@@ -106,7 +106,7 @@ class JsonSyntax:
         """Return a rule for a call's arguments."""
         return self._rules.rule(either(map(self._object, shapes)))
 
-    def value(self, shape: Shape) -> str:
+    def value(self, shape: ValueShape) -> str:
         """Return a rule for a value."""
         if shape.arrays or shape.objects:
             return self._rules.recursive(
@@ -114,17 +114,17 @@ class JsonSyntax:
             )
         return self._rules.rule(either([self.strings(shape), self.scalars(shape)]))
 
-    def strings(self, shape: Shape) -> str:
+    def strings(self, shape: ValueShape) -> str:
         """Return an expression for the strings of a shape, or "" if it has none."""
         constants = either(self._constant(each) for each in shape.constants if isinstance(each, str))
         return either([constants and self._rules.terminal(constants), *map(self._string, shape.strings)])
 
-    def scalars(self, shape: Shape) -> str:
+    def scalars(self, shape: ValueShape) -> str:
         """Return an expression for the numbers, booleans and null of a shape, or "" if it has none."""
         constants = (self._constant(each) for each in shape.constants if not isinstance(each, str))
         return either([*constants, *map(self._by_schema, shape.numbers)])
 
-    def containers(self, shape: Shape) -> str:
+    def containers(self, shape: ValueShape) -> str:
         """Return an expression for the arrays and objects of a shape, or "" if it has none."""
         return either([*map(self._array, shape.arrays), *map(self._object, shape.objects)])
 
@@ -135,7 +135,7 @@ class JsonSyntax:
     def _object(self, shape: ObjectShape) -> str:
         return '"{" w ' + _members(self._rules, shape, self._member, '"," w', self._trailing_comma + ' "}"')
 
-    def _member(self, keys: _Keys, shape: Shape) -> _Member:
+    def _member(self, keys: _Keys, shape: ValueShape) -> _Member:
         return _Member(f"{self._before_value(keys)} {self.value(shape)} w")
 
     def _before_value(self, keys: _Keys) -> str:
@@ -178,7 +178,7 @@ class LiteralSyntax(JsonSyntax):
             for left, right in (("(", ")"), ("{", "}"))
         )
 
-    def _argument(self, keys: _Keys, shape: Shape) -> _Member:
+    def _argument(self, keys: _Keys, shape: ValueShape) -> _Member:
         member, quote = self._member(keys, shape), self._unescaped_quote
         if not quote or ANY_STRING not in shape.strings:
             return member
@@ -238,14 +238,15 @@ class TagSyntax:
     def arguments(self, shapes: Sequence[ObjectShape], name: str) -> str:
         """Return an expression for the arguments of the tool ``name``, and the markup that ends the call."""
         form = self._form
-        ends = either(regex(pattern_of(end), name=re.escape(name)) for end in (form.end, form.closer) if end)
+        marks = (form.end, form.closer) if form.notation == "tags" else (form.end or form.closer,)
+        ends = either(regex(pattern_of(mark), name=re.escape(name)) for mark in marks if mark)
         end = ends and self._rules.terminal(f"W? {ends}")
         return either(
             _members(self._rules, shape, lambda keys, value: self._member(keys, value, end), "", end or "w")
             for shape in shapes
         )
 
-    def _member(self, keys: _Keys, shape: Shape, end: str = "") -> _Member:
+    def _member(self, keys: _Keys, shape: ValueShape, end: str = "") -> _Member:
         """Return one argument. ``end`` is the terminal that ends the call, or "" inside a nested element."""
         form, rules = self._form, self._rules
         key = re.escape(keys) if isinstance(keys, str) else _PLAIN_KEY
@@ -265,17 +266,17 @@ class TagSyntax:
 
     def _opening(self, keys: _Keys, *, is_string: bool) -> str:
         """Return a terminal for the markup before a value. If that markup names a type, it must be the right one."""
-        pattern, types = self._form.parameter, {}
+        pattern, kind = self._form.parameter, ""
         if self._string_type:
             word = self._string_type[1]
-            types = dict.fromkeys(("string", "json"), word if is_string else f"[a-z--{word[0]}][a-z]{{1,9}}")
+            kind = word if is_string else f"[a-z--{word[0]}][a-z]{{1,9}}"
         if isinstance(keys, str):
-            return self._rules.terminal(f"W? {regex(pattern, key=re.escape(keys), **types)}")
+            return self._rules.terminal(f"W? {regex(pattern, key=re.escape(keys), string=kind, json=kind)}")
         excluded = f" & ~{either(self._opening(key, is_string=is_string) for key in keys)}" if keys else ""
-        undeclared = regex(pattern, key=r"(?:[\w.$-]|[^\x00-\x7f])+", **types)
+        undeclared = regex(pattern, key=r"(?:[\w.$-]|[^\x00-\x7f])+", string=kind, json=kind)
         return self._rules.terminal(f"(W? {self._rules.terminal(undeclared)}){excluded}")
 
-    def _containers(self, shape: Shape, close: str, spaced_close: str) -> str:
+    def _containers(self, shape: ValueShape, close: str, spaced_close: str) -> str:
         if self._form.notation == "elements":
             arrays = (_items(each, lambda item: self._member("item", item).whole, "") for each in shape.arrays)
             objects = (_members(self._rules, each, self._member, "", spaced_close) for each in shape.objects)
@@ -284,7 +285,7 @@ class TagSyntax:
             return self._rules.terminal(rf"W? /[\[{{]/ {self._rules.without(close)} {close}")
         return f"w {self._values.containers(shape)} {spaced_close}"
 
-    def _strings(self, shape: Shape, close: str, end: str) -> tuple[str, str]:
+    def _strings(self, shape: ValueShape, close: str, end: str) -> tuple[str, str]:
         """Return the expression for a shape's unescaped strings with their closing markup, and its release."""
         form, rules = self._form, self._rules
         text, release = self._free_text(close, end)
@@ -293,7 +294,7 @@ class TagSyntax:
         constants = [each for each in shape.constants if isinstance(each, str)]
         if form.escapes == "xml":
             constants = [html.escape(each) for each in constants]
-        body = rules.without(close) if close else text
+        body = rules.without(close) if close and release else text
         limited = (f"({_content(each, self._dropped)} & {body})" for each in shape.strings)
         if not (value := either([*(literal(each) or '""' for each in constants), *limited])):
             return "", ""
@@ -314,7 +315,8 @@ class TagSyntax:
             rest = rules.terminal(f"({first} TEXT) & ~(W? {either([opening, end])} TEXT)")
             return text, f"{text} {rest}"
         if form.notation == "elements":
-            return rules.without(either([opening, close])), ""
+            any_tag = re.escape(form.parameter_end).replace(f"/{KEY_SLOT}", "[^<>]+")
+            return rules.without(regex(any_tag)), ""
         if form.escapes == "xml":
             return rules.without(close), ""
         # An XML document may use an element of the same name with other attributes.

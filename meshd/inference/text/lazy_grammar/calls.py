@@ -168,8 +168,18 @@ class _Calls:
         for name, rule in self._json_arguments.items():
             named, arguments = f"{name_key} {literal(literal(name))}", f"{arguments_key} {rule}"
             bodies.append(f"{named} ({comma} {arguments}){'?' * self._needs_no_arguments(name)}")
-            bodies.append(f"{arguments} {comma} {named}")
+            bodies.append(f"{arguments_key} {self._before_name(name)} {comma} {named}")
         return f"{keys.start} {self.rules.rule(either(bodies))} {keys.end}"
+
+    def _before_name(self, name: str) -> str:
+        """Return a rule for arguments that precede the tool's name.
+
+        A wrong argument must not pass as another tool's undeclared one, which would force the model to call that tool.
+        """
+        shapes = self._tools[name]
+        if all(shape.invites for shape in shapes):
+            return self._json_arguments[name]
+        return self._json.arguments([shape if shape.invites else replace(shape, additional=None) for shape in shapes])
 
     def _needs_no_arguments(self, name: str) -> bool:
         return any(not shape.required for shape in self._tools[name])

@@ -22,7 +22,7 @@ _DROPPED_KEYWORDS: Final = UNSUPPORTED_KEYWORDS | {"patternProperties", "minProp
 
 
 @dataclass(eq=False, slots=True)
-class Shape:
+class ValueShape:
     """The alternatives for one value. ``strings`` and ``numbers`` are schemas that llguidance accepts.
 
     A shape may contain itself.
@@ -39,8 +39,8 @@ class Shape:
 class ArrayShape:
     """An array whose first items match ``prefix``. Later items match ``items``, or are forbidden if that is None."""
 
-    prefix: list[Shape]
-    items: Shape | None
+    prefix: list[ValueShape]
+    items: ValueShape | None
     min_items: int = 0
     max_items: int | None = None
 
@@ -53,14 +53,14 @@ class ObjectShape:
     required ones, so that a misspelt key is corrected instead of being kept.
     """
 
-    properties: dict[str, Shape | None]
+    properties: dict[str, ValueShape | None]
     required: int
-    additional: Shape | None
+    additional: ValueShape | None
     invites: bool = True
 
 
 ANY_STRING: Final[Schema] = {"type": "string"}
-ANY: Final = Shape([True, False, None], [ANY_STRING], [{"type": "number"}])
+ANY: Final = ValueShape([True, False, None], [ANY_STRING], [{"type": "number"}])
 ANY.arrays.append(ArrayShape([], ANY))
 ANY.objects.append(ObjectShape({}, 0, ANY))
 
@@ -85,14 +85,14 @@ class _Reader:
         self.dropped: set[str] = set()
         self._root = root
         self._accepts = accepts
-        self._shapes: dict[str, Shape | None] = {"true": ANY, "{}": ANY}
+        self._shapes: dict[str, ValueShape | None] = {"true": ANY, "{}": ANY}
 
-    def shape(self, schema: Any) -> Shape | None:
+    def shape(self, schema: Any) -> ValueShape | None:
         """Return the shape of a subschema, or None if it allows no value."""
         key = json.dumps(schema)
         if key not in self._shapes:
             options = [option for option in self._options(schema) if _types(option) and _constants(option) != []]
-            shape = Shape()
+            shape = ValueShape()
             self._shapes[key] = shape if options else None
             for option in options:
                 self._add(option, shape)
@@ -143,7 +143,7 @@ class _Reader:
         names = first.get("properties", {}) | second.get("properties", {})
         return both | {"properties": {name: _all_of(_property(first, name), _property(second, name)) for name in names}}
 
-    def _add(self, option: Schema, shape: Shape) -> None:
+    def _add(self, option: Schema, shape: ValueShape) -> None:
         self.dropped |= option.keys() & _DROPPED_KEYWORDS
         if (constants := _constants(option)) is not None:
             for value in constants:
@@ -161,7 +161,7 @@ class _Reader:
         if "object" in types:
             shape.objects.append(self._object(option))
 
-    def _add_constant(self, value: Any, shape: Shape) -> None:
+    def _add_constant(self, value: Any, shape: ValueShape) -> None:
         if isinstance(value, list):
             shape.arrays.append(ArrayShape([self._satisfiable({"const": each}) for each in value], None, len(value)))
         elif isinstance(value, dict):
@@ -170,7 +170,7 @@ class _Reader:
         else:
             shape.constants.append(value)
 
-    def _satisfiable(self, schema: Any) -> Shape:
+    def _satisfiable(self, schema: Any) -> ValueShape:
         if (shape := self.shape(schema)) is None:
             raise ValueError("a required value is unsatisfiable")
         return shape

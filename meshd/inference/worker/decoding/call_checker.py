@@ -80,7 +80,7 @@ class _Response:
 
     def __init__(self, grammar: LazyGrammar, piece: Callable[[int], bytes]) -> None:
         markup = {token: text.encode() for token, text in grammar.markup}
-        self._piece = lambda token: markup.get(token) or piece(token)
+        self._piece: Callable[[int], bytes] = lambda token: markup.get(token) or piece(token)
         self._trigger, self._call = _Matcher(grammar.trigger), _Matcher(grammar.call)
         self._marks = [mark.encode() for mark in grammar.marks]
         self._think, self._think_ends = b"", []
