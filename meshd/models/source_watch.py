@@ -80,10 +80,16 @@ class SourceWatch:
             if self._is_guarding and version and (self.checksums_all or version.size_bytes <= _SMALL_FILE_BYTES):
                 self._checksums[path] = _checksum(path)
 
-    def check(self, path: Path) -> None:
-        """Raise SourceChanged if a watched file has changed in more than its ctime, which `guarding` checks."""
-        if _without_ctime(version_of(path)) != _without_ctime(self._versions[path]):
+    def check(self, path: Path, *, is_final: bool = False) -> None:
+        """Raise SourceChanged if a watched file has changed. Only the final check reads a file that has a new ctime."""
+        before, now = self._versions[path], version_of(path)
+        if _without_ctime(now) != _without_ctime(before):
             raise SourceChanged(path)
+        if is_final and now != before:
+            if (checksum := self._checksums.get(path)) is None:
+                raise SourceTouched(path)
+            if _checksum(path) != checksum:
+                raise SourceChanged(path)
 
     @contextmanager
     def guarding(self, paths: Iterable[Path]) -> Iterator[None]:
@@ -103,15 +109,9 @@ class SourceWatch:
         self._check_all()
 
     def _check_all(self) -> None:
-        for path in self._versions:
-            self.check(path)
-        for path, version in self._versions.items():
-            if version_of(path) == version:
-                continue
-            if (checksum := self._checksums.get(path)) is None:
-                raise SourceTouched(path)
-            if _checksum(path) != checksum:
-                raise SourceChanged(path)
+        for is_final in (False, True):  # A certain change in one file outranks a possible one in another.
+            for path in self._versions:
+                self.check(path, is_final=is_final)
 
 
 def _without_ctime(version: FileVersion | None) -> FileVersion | None:
