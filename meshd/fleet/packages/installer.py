@@ -241,7 +241,7 @@ class Installer:
         """Return the dependency wheels to upload, and the error if the engine's wheels had to be left out."""
         if self._software_options.offline or self._shares_system(worker):
             return [wheel for wheel in self._wheel_set.others if wheels.fits(wheel.name, worker.facts.arch)], ""
-        pins, basic = wheels.pins(), wheels.requirements(self._wheel_set.own, "")
+        pins, basic = wheels.pins(worker.facts.python), wheels.requirements(self._wheel_set.own, "")
         try:
             return self._bundles.wheels(worker, needs, pins, cuda=cuda), ""
         except DeviceFailed as failed:

@@ -31,6 +31,9 @@ from meshd.system.deletion import delete_own
 ROOT = Path(__file__).resolve().parents[3]
 # A build needs these files in addition to the package.
 _BUILD_FILES = ("pyproject.toml", "setup.py", "README.md", "LICENSE")
+# This copy of the checkout's constraints.txt is installed with the package.
+_CONSTRAINTS = Path(__file__).parents[1] / "constraints.txt"
+_PIN = re.compile(r'^([\w.-]+)==([\w.]+)(?:; python_version (<|>=) "3\.(\d+)")?$', re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,11 +144,17 @@ def requirements(wheel: Path, extra: str) -> list[str]:
     return [text for text in chosen if "extra ==" not in text]
 
 
-def pins() -> dict[str, str]:
-    """Return the version of each package that this meshd was tested with."""
-    folder = ROOT if _is_checkout(ROOT) else Path(__file__).parent
-    found = re.findall(r"^([\w.-]+)==([\w.]+)", (folder / "constraints.txt").read_text(encoding="utf-8"), re.MULTILINE)
-    return {package_of(name): version for name, version in found}
+def pins(python: str) -> dict[str, str]:
+    """Return each package's pinned version for a device whose Python has the version ``python``.
+
+    pip cannot choose among them, because it evaluates markers for its own Python even when it downloads for another.
+    """
+    minor = int(python.split(".")[1])
+    return {
+        package_of(name): version
+        for name, version, operator, bound in _PIN.findall(_CONSTRAINTS.read_text(encoding="utf-8"))
+        if not operator or (minor < int(bound)) == (operator == "<")
+    }
 
 
 def fits(wheel: str, arch: str) -> bool:

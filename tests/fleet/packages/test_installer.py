@@ -55,6 +55,9 @@ class Board(Asker):
         return super().ask(do, **request)
 
 
+PINS = wheels.pins("3.11.2")
+
+
 class Index:
     """Stands in for pip. ``refused``: a word with which a call fails."""
 
@@ -66,7 +69,7 @@ class Index:
         if self.refused in words:
             raise InstallFailed("no network")
         for name in {"trio", "torch"} & {wheels.package_of(str(word)) for word in words}:
-            zipfile.ZipFile(folder / f"{name}-{wheels.pins()[name]}-py3-none-any.whl", "w").close()
+            zipfile.ZipFile(folder / f"{name}-{PINS[name]}-py3-none-any.whl", "w").close()
 
 
 @pytest.fixture(autouse=True)
@@ -88,18 +91,23 @@ def equip(tmp_path):
     return run
 
 
+def test_a_device_gets_the_pins_of_its_own_python(equip, index):
+    assert equip(Board(python="3.15.1")).error == ""
+    assert f"torch=={wheels.pins('3.15.1')['torch']}+cpu" in index.calls[0]
+
+
 def test_a_bundle_is_made_once_for_each_kind_and_again_if_it_is_stale(equip, index, tmp_path, monkeypatch):
     def made():
         return [words for words in index.calls if "trio<1" in words]
 
     assert equip(Board(), Board(), Board(arch="aarch64")).error == ""
-    assert all(f"torch=={wheels.pins()['torch']}+cpu" in words and "ruff" not in words for words in made())
+    assert all(f"torch=={PINS['torch']}+cpu" in words and "ruff" not in words for words in made())
     equip(Board())
     assert len(made()) == 2
     next(tmp_path.glob("wheels/x86_64*/trio*")).write_text("cut")
     equip(Board())
     assert len(made()) == 3
-    monkeypatch.setattr(wheels, "pins", (wheels.pins() | {"trio": "9"}).copy)
+    monkeypatch.setattr(wheels, "pins", lambda _python: PINS | {"trio": "9"})
     equip(Board())
     assert len(made()) == 4
 
@@ -121,7 +129,7 @@ def test_a_device_makes_the_bundle_if_this_machine_cannot(equip, index, tmp_path
 
 
 def test_without_the_cpu_build_no_other_torch_is_taken(equip, index):
-    index.refused = f"torch=={wheels.pins()['torch']}+cpu"
+    index.refused = f"torch=={PINS['torch']}+cpu"
     equip(board := Board())
     assert "no network" in board.requests["build"]["lacking"]
     assert not any("torch<3" in words for words in index.calls)
