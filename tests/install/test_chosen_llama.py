@@ -12,11 +12,12 @@ import pytest
 
 from meshd import cli
 from meshd.cli.room.upgrade import Rollout
+from meshd.fleet.device.library import install_chosen
 from meshd.fleet.packages.llama_builds import LlamaBuilds
 from meshd.inference.engines import forget_installed
 from meshd.inference.llama_engine import location
-from meshd.install import archives, bootstrap, chosen_llama, llama, offer, release_hashes
-from meshd.install.archives import Platform, Trial, TrialFailed
+from meshd.install import archives, bootstrap, chosen_llama, llama, offer, release_hashes, shell
+from meshd.install.archives import GPU_LOSS, Platform, Trial, TrialFailed
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.engines import LlamaSources, install_engine
 from meshd.install.llama_choice import PINNED, BuildTarget, LlamaChoice
@@ -46,9 +47,9 @@ class GitHub:
         (self.folder / f"{TAG}.json").write_text(json.dumps({"assets": assets}))
         return hashes
 
-    def install(self, library=None, **sources):
+    def install(self, library=None, *, gpu=False, **sources):
         """Install, and return the text of the library that the device then runs."""
-        install_engine("gguf", LlamaSources(archive=self.pin, gpu=False, **sources), library and str(library))
+        install_engine("gguf", LlamaSources(archive=self.pin, gpu=gpu, **sources), library and str(library))
         return running()
 
 
@@ -68,7 +69,10 @@ def github(tmp_path, monkeypatch):
     def try_library(folder, **_options):
         if (folder / "libllama.so").read_text() == "crashes":
             raise TrialFailed("it crashes")
-        return Trial(0)
+        backend = folder / "libggml-cuda.so"
+        if backend.exists() and backend.read_text() == "broken":
+            return Trial(0, ("libggml-cuda.so does not load",))
+        return Trial(int(backend.exists()))
 
     keep_engines_in(tmp_path / "engines", monkeypatch)
     monkeypatch.setattr(archives, "this_platform", lambda: Platform("Linux", "x86_64"))
@@ -151,6 +155,48 @@ def test_a_folder_is_copied_with_what_it_needs(github, given, home, ggml, backen
     assert copied == {*order, "libomp.so.5", "libggml-cpu-armv8.2_1.so", "libggml-cpu-armv8.2_2.so"}
     assert (folder / "libggml-base.so.0").samefile(folder / "libggml-base.so")
     assert "libomp" in running()
+
+
+def test_cudas_sibling_folder_and_the_data_of_rocblas_are_copied(github):
+    data = {"rocblas/library/Kernels.so-000-gfx90a-xnack+.hsaco": "a", "hipblaslt/library/gfx1151/Tensile.dat": "b"}
+    libraries = {
+        **dict.fromkeys(("libllama.so", "libggml.so", "libhipblaslt.so.1"), "own"),
+        "libggml-cuda.so": "\0libcublas.so.12\0",
+        "libggml-hip.so": "\0librocblas.so.5\0",
+        "librocblas.so.5": "\0libhipblaslt.so.1\0",
+    }
+    runtime = {"libcublas.so.12": "\0libcublasLt.so.12\0", "libcublasLt.so.12": "c"}
+    write(github.folder / "cudart-llama-b1-bin-ubuntu-cuda-12.4-x64", dict.fromkeys(runtime, "older"))
+    write(github.folder / "cudart-llama-b2-bin-ubuntu-cuda-12.8-x64", runtime)
+    github.install(write(github.folder / "llama-b2", libraries | data))
+    assert {name: (location.library_folder() / name).read_text() for name in data | runtime} == data | runtime
+
+
+def test_a_data_folder_in_an_archive_cannot_lead_outside(tmp_path):
+    write_archive(tmp_path / "a", {"rocblas/library/../../../out": b"x", "rocblas/library/link": "../../.."})
+    archives.unpack(tmp_path / "a", tmp_path / "library")
+    assert [path.name for path in tmp_path.rglob("*") if path.is_file() or path.is_symlink()] == ["a"]
+
+
+@pytest.mark.parametrize("backend", [{"libggml-cuda.so": "broken"}, {}])
+def test_a_build_that_loses_the_gpu_is_refused_from_a_peer_and_a_warning_locally(github, capsys, backend):
+    old = write(github.folder / "old", {"libllama.so": "old", "libggml.so": "g", "libggml-cuda.so": "works"})
+    new = write(github.folder / "new", {"libllama.so": "new", "libggml.so": "g", **backend})
+
+    def from_peer(**sources):
+        file = chosen_llama.carry(chosen_llama.resolve(str(new)), github.folder / "carried")
+        return github.install(file.parent, **sources)
+
+    github.install()
+    assert from_peer(gpu=True) == "new"  # The device had no GPU to lose.
+    assert ("does not load" in capsys.readouterr().err) == bool(backend)
+    github.install(old)
+    with pytest.raises(InstallFailed, match=GPU_LOSS):
+        from_peer(gpu=True)
+    assert (running(), from_peer(gpu=False)) == ("old", "new")
+    github.install(old)
+    assert github.install(new, gpu=True) == "new"
+    assert "warning: this device loses its GPU" in capsys.readouterr().err
 
 
 def test_the_systems_libraries_are_not_copied(github):
@@ -260,6 +306,26 @@ def test_a_rolling_upgrade_sends_the_library_only_where_it_is_needed_and_allowed
     rollout._upgrade = Mock(return_value=upgraded)
     rollout.run(BuildWheel("1", "1" * 64, b"", chosen), [Mock(is_draining=False)], downgrade=False)
     assert [call.args[2].llama for call in rollout._upgrade.call_args_list] == sent
+
+
+@pytest.mark.parametrize(("build", "sent"), [("1" * 64, [NEWER]), ("0" * 64, [NEWER, None])])
+def test_a_rolling_upgrade_continues_without_a_library_that_loses_the_gpu(monkeypatch, capsys, build, sent):
+    monkeypatch.setattr("meshd.cli.room.upgrade._with_kernels_for", lambda _name, _runs, wheel: wheel)
+    rollout = Rollout(None, None, timeout_s=1, accept_gap=False)
+    rollout.build_of = Mock(return_value=NodeBuild("1", build, "idle", llama=PINNED.name))
+    rollout._install = Mock(side_effect=[f"its engine gguf: {GPU_LOSS}", ""])
+    rollout._wait_until_redundant = rollout._view = rollout._order = rollout._try = Mock(return_value=None)
+    rollout._until_it_serves = Mock(return_value=NodeBuild("1", "1" * 64, "idle"))
+    rollout.run(BuildWheel("1", "1" * 64, b"", NEWER), [Mock(is_draining=False)], downgrade=True)
+    assert [call.args[1].llama for call in rollout._install.call_args_list] == sent
+    assert f"does not get llama.cpp custom-1, because {GPU_LOSS}" in capsys.readouterr().out
+
+
+def test_a_fleets_device_keeps_the_pin_instead_of_losing_its_gpu(tmp_path, monkeypatch):
+    monkeypatch.setattr(shell, "run", Mock(side_effect=[shell.CommandResult(1, text) for text in (GPU_LOSS, "crash")]))
+    assert install_chosen(tmp_path, tmp_path, TAG) == f"it does not get llama.cpp {TAG}, because {GPU_LOSS}"
+    with pytest.raises(InstallFailed, match="crash"):
+        install_chosen(tmp_path, tmp_path, TAG)
 
 
 def test_moving_the_pin_replaces_every_hash_if_the_bindings_match_the_release(github, monkeypatch):

@@ -27,6 +27,7 @@ from meshd.client import Client, RequestFailed
 from meshd.errors import LocalError, MeshdError, PeerError, StateError
 from meshd.inference.llama_engine.kernels.build import BY_FILE, TARGETS, find
 from meshd.install import chosen_llama, overlay
+from meshd.install.archives import gpu_loss_in
 from meshd.install.bootstrap import PIP_TIMEOUT_S, InstallFailed
 from meshd.install.build_order import is_older
 from meshd.install.llama_choice import LlamaChoice
@@ -177,7 +178,7 @@ class Rollout:
                 # An older meshd cannot take a llama.cpp, so its successor does in a second step.
                 if runs.llama is None and self._llama_for(node, after, build):
                     self._upgrade(node, after, build)
-                upgraded += 1
+                upgraded += after is not runs
         if len(nodes) > 1:
             typer.echo(f"{len(nodes) - left} of {len(nodes)} devices run {build.version}; {upgraded} upgraded now")
 
@@ -198,6 +199,10 @@ class Rollout:
         library = f" with llama.cpp {build.llama.name}" if build.llama else ""
         _note(f"{name}: installing {build.version}{library} beside {before.version}")
         if failure := self._install(node, _with_kernels_for(name, before, build)):
+            if build.llama and (loss := gpu_loss_in(failure)):
+                typer.echo(f"{name}: does not get llama.cpp {build.llama.name}, because {loss}")
+                without = structs.replace(build, llama=None)
+                return before if before.build == build.build else self._upgrade(node, before, without)
             raise LocalError(f"{name} stays at {before.version}, and {stops}: {failure}")
         if alone := self._wait_until_redundant(node):
             raise LocalError(
