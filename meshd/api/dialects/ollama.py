@@ -36,6 +36,7 @@ from meshd.api.http.sse import NDJSON_HEADERS, ErrorFormat
 from meshd.api.parsing.parameters import (
     BUDGET_PARAMETERS,
     DEFAULT_LIMIT,
+    FROM_OLLAMA,
     MAX_TOKENS,
     PENALTIES,
     PLAIN_IF_BASE,
@@ -218,7 +219,7 @@ def _settings(fields: Fields) -> Json:
     body |= streaming(fields.flag("stream", default=True))
     if "stream_options" in body:
         body["stream_options"][TIMING_OPTION] = True
-    return body | present(options=others or None)
+    return body | present(options=others or None, metadata=FROM_OLLAMA)
 
 
 def _messages(turns: Sequence[Fields], notes: Notes) -> list[Json]:

@@ -37,6 +37,11 @@ THINKING_BUDGET: Final = "thinking_budget"  # `read_parameters` normalises all t
 PLAIN_IF_BASE: Final = {"meshd_translated_from": "/api/generate"}
 # This ``metadata`` value marks ``max_tokens`` as an API default, which the model's preset may override.
 DEFAULT_LIMIT: Final = {"meshd_max_tokens": "default"}
+# This ``metadata`` value marks any other request from Ollama's routes. The markers cannot be combined, because older
+# nodes compare the whole value.
+FROM_OLLAMA: Final = {"meshd_translated_from": "ollama"}
+# These are the values of Ollama's ``DefaultOptions``.
+_OLLAMA_SAMPLING: Final = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}
 # This ``thinking`` value disables reasoning only if the chat template has a switch for it. A model without a switch
 # still reasons at full length.
 SWITCH_OFF_ONLY: Final = {"type": "disabled", "budget_tokens": -1}
@@ -59,12 +64,12 @@ _OUTPUT_FORMAT_PARAMETERS: Final = frozenset({"tools", "tool_choice", *STRUCTURE
 class Dialect:
     """The parameter conventions of one API route.
 
-    ``temperature`` is the default temperature, or None to use the model's. ``any_seed`` is the value that requests a
-    random seed, as on other servers. ``reads`` lists the parameters that the route handles itself.
+    ``temperature`` is the default temperature, or None to use the model's. ``random_seeds`` are the values that request
+    a random seed, as on other servers. ``reads`` lists the parameters that the route handles itself.
     """
 
     temperature: float | None = None
-    any_seed: int | None = -1
+    random_seeds: tuple[int, ...] = (-1, 2**32 - 1)  # llama.cpp's seed is unsigned, so both are its default.
     reads: frozenset[str] = _OUTPUT_FORMAT_PARAMETERS | {
         "max_completion_tokens",
         "n",
@@ -76,7 +81,7 @@ class Dialect:
     }
 
 
-CHAIN: Final = Dialect(temperature=0.0, any_seed=None, reads=_OUTPUT_FORMAT_PARAMETERS)
+CHAIN: Final = Dialect(temperature=0.0, random_seeds=(), reads=_OUTPUT_FORMAT_PARAMETERS)
 OPENAI: Final = Dialect()
 
 
@@ -145,12 +150,13 @@ def supported(fields: Fields, name: str, default: Any) -> Any:
 
 
 def with_model_defaults(fields: Fields, defaults: Mapping[str, int | float]) -> Fields:
-    """Fill in the model's defaults for the sampling parameters that a request omits.
+    """Fill in the model's defaults for the sampling parameters that a request omits, and on Ollama's routes, Ollama's.
 
     Invalid defaults are skipped. A request with temperature 0 gets no defaults, so that it uses pure greedy decoding.
     """
     changes: dict[str, Any] = {}
-    for name, value in () if _is_greedy(fields) else defaults.items():
+    of_api = _OLLAMA_SAMPLING if fields.get("metadata") in (FROM_OLLAMA, PLAIN_IF_BASE, DEFAULT_LIMIT) else {}
+    for name, value in () if _is_greedy(fields) else (*defaults.items(), *of_api.items()):
         _take(name, value, fields, changes)
     return fields.replaced(changes)
 
@@ -340,7 +346,7 @@ def read_parameters(fields: Fields, dialect: Dialect, template: TemplateFacts) -
     if is_off and template.variables.isdisjoint(_REASONING_SWITCHES):
         changes[THINKING_BUDGET] = 0
         variables = _off_without_switch(template) | variables
-    if dialect.any_seed is not None and changes.get("seed", fields.get("seed")) == dialect.any_seed:
+    if changes.get("seed", fields.get("seed")) in dialect.random_seeds:
         changes["seed"] = None
     if not fields.given("temperature"):
         changes.setdefault("temperature", dialect.temperature)

@@ -40,6 +40,8 @@ def read_with_preset(
     A parameter counts as set if the request uses either its name or an alias.
     """
     defaults = parameters_of(preset)
+    if defaults.get("seed") in dialect.random_seeds:
+        del defaults["seed"]
     if "temperature" in defaults:
         dialect = replace(dialect, temperature=defaults["temperature"])
     # Presets follow Ollama's conventions, so a penalty in a preset also gets Ollama's default repeat_last_n.

@@ -110,3 +110,25 @@ def test_a_file_for_a_modelfile_is_refused_with_the_command_that_takes_it(tmp_pa
 def test_embed_says_that_a_chat_model_has_no_embeddings():
     with connected(saying("")) as api, pytest.raises(ollama.ResponseError, match="does not support embeddings"):
         api.embed("tiny")
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "of_model", "expected"),
+    [
+        ("/api/chat", {"messages": HI}, {}, (0.8, 40, 0.9)),
+        ("/api/generate", {"prompt": "hi"}, {}, (0.8, 40, 0.9)),
+        ("/api/generate", {"prompt": "hi", "raw": True}, {}, (0.8, 40, 0.9)),
+        ("/api/generate", {"prompt": "hi", "raw": True, "options": {"num_predict": 2}}, {}, (0.8, 40, 0.9)),
+        ("/api/chat", {"messages": HI, "options": {"top_k": 0}}, {"top_k": 20, "temperature": 0.6}, (0.6, 0, 0.9)),
+        ("/api/chat", {"messages": HI, "options": {"temperature": 0}}, {}, (0.0, 0, 1.0)),
+        ("/v1/chat/completions", {"messages": HI}, {}, (1.0, 0, 1.0)),
+        ("/v1/responses", {"input": "hi"}, {}, (1.0, 0, 1.0)),
+    ],
+)
+def test_ollamas_sampling_defaults_come_last_and_only_on_its_routes(path, body, of_model, expected):
+    rig = saying("ok")
+    rig.text.sampling = of_model
+    with client(rig) as http:
+        assert "x-mesh-ignored" not in http.post(path, json=body).headers
+    sampling = rig.chain.requests[0].sampling
+    assert (sampling.temperature, sampling.top_k, sampling.top_p) == expected

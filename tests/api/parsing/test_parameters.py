@@ -73,11 +73,12 @@ def test_no_limit_is_the_rest_of_the_context() -> None:
     assert (request.max_tokens, ignored) == (SPEC.context - len(request.prompt), [])
 
 
-def test_seed_minus_one_is_any_seed_where_other_servers_say_so() -> None:
+@pytest.mark.parametrize("seed", [{"seed": -1}, {"seed": 2**32 - 1}, {"options": {"seed": 2**32 - 1}}])
+def test_llama_cpps_default_seed_is_random_except_on_chain(seed) -> None:
     rig = Rig(FakeChain(tuple(b"ok")))
     with client(rig) as http:
         for path in ("/v1/chat/completions", "/v1/chat/completions", "/chain", "/chain"):
-            assert http.post(path, json={"messages": HI, "seed": -1}).status_code == 200
+            assert http.post(path, json={"messages": HI, **seed}).status_code == 200
     one, two, three, four = (request.sampling.seed for request in rig.chain.requests)
     assert one != two
     assert three == four
