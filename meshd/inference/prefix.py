@@ -57,18 +57,22 @@ class Prefix:
             return same
         return same and self.schedule.shared(other.schedule, same, self.block)
 
+    def shares(self, other: Prefix, tokens: int) -> bool:
+        """Whether `shared` is at least ``tokens``. One comparison rules out most of a cache's entries."""
+        return self.ids.startswith(memoryview(other.ids)[: ID_BYTES * tokens]) and self.shared(other) >= tokens
+
     def replaces(self, old: Prefix) -> bool:
         """Whether this prefix makes the cache entry ``old`` redundant."""
         asked = old.schedule.prompt_len
         if old.tokens <= asked:
             reusable = old.tokens if old.tokens < self.block else old.tokens - old.tokens % self.block
-            return self.shared(old) >= reusable
+            return self.shares(old, reusable)
         # A longer prompt replaces ``old`` if it is the next turn of the same chat, that is, if it begins with the old
         # prompt.
         if self.schedule.prompt_len > asked and self.facts == old.facts:
             has_same_opening = any(start == asked for start, _ in self.schedule.answers)
             return same_ids(self.ids, old.ids) >= asked - (0 if has_same_opening else _REWRITTEN_TOKENS)
-        return self.shared(old) >= old.tokens
+        return self.shares(old, old.tokens)
 
 
 def prompt_prefix(facts: tuple[str, ...], ids: bytes, block: int = BLOCK_TOKENS, answers: Answers = ()) -> Prefix:

@@ -130,7 +130,7 @@ class PrefixCache(Generic[StateT]):
         """
         if not (self.keeps and prefix.ids):
             return
-        if held := next((entry for entry in self._entries if prefix.shared(entry.prefix) == prefix.tokens), None):
+        if held := next((entry for entry in self._entries if prefix.shares(entry.prefix, prefix.tokens)), None):
             self._date(held, self._ledger.now)
             return
         spare_bytes = self._ledger.free_bytes - state.nbytes - empty().bytes_for(prefix.tokens)
