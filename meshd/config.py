@@ -27,7 +27,7 @@ from meshd import node_names, user_text
 from meshd.errors import LocalError, UsageError
 from meshd.models.dtypes import SAFETENSORS
 from meshd.system import device
-from meshd.vocabulary import HTTP_PORT, KV_TYPES, MESH_PORT, Endpoint, LayerRange
+from meshd.vocabulary import DEFAULT_SESSIONS, HTTP_PORT, KV_TYPES, MESH_PORT, Endpoint, LayerRange
 
 _FOREIGN_SETTING_NAMES: Final = {  # This maps other servers' setting names to ours, for "did you mean" suggestions.
     "port": "http",
@@ -39,7 +39,6 @@ _FOREIGN_SETTING_NAMES: Final = {  # This maps other servers' setting names to o
     "cache_type_k": "kv_type",
     "kv_cache_type": "kv_type",
 }
-DEFAULT_SESSIONS: Final = 64  # A model runs this many requests at a time, unless --max-sessions is set.
 _DEFAULT_QUEUED_STEPS: Final = 32
 _log = logging.getLogger(__name__)
 

@@ -38,12 +38,12 @@ from meshd.api.parsing.presets import read_with_preset
 from meshd.api.request_queue import RequestQueue
 from meshd.api.resume import EntriesLost, ResumedWriter
 from meshd.api.room.model_lookup import ModelLookup
-from meshd.config import DEFAULT_SESSIONS
 from meshd.errors import ContextLengthExceeded, NoOtherEntry, Reloading, StageUnavailable
 from meshd.hosting.hosted_model import HostedModel
 from meshd.models.catalog import is_short_name
 from meshd.models.typed_names import label
 from meshd.planning.away import has_current_entry, runs_far_away
+from meshd.vocabulary import DEFAULT_SESSIONS
 
 _Run = Callable[[Fields, EntryModel, HostedModel, Request, Writer], Awaitable[Response | None]]
 
@@ -316,8 +316,10 @@ class Dispatcher:
     def _with_full_model_name(self, request: Request, fields: Fields, meant: str) -> Request:
         """Expand a short model name in the request to the full name, because older nodes may not recognise short names."""
         typed = fields.text("model")
+        if typed == meant or not is_short_name(typed):
+            return request
         name = next((hive.model for hive in self._lookup.hives() if meant in (hive.model, hive.digest)), typed)
-        if name == typed or not is_short_name(typed):
+        if name == typed:
             return request
         headers = {**request.headers, TYPED_MODEL_HEADER: typed}
         return replace(request, body=fields.replaced({"model": name}).encoded(), headers=headers)

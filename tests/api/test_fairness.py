@@ -11,19 +11,12 @@ from hypothesis import strategies as st
 
 from meshd.api.app import MAX_EVENT_STREAMS
 from meshd.api.http.budget import OWNER, Budget
-from meshd.api.http.guards import Access, ApiKey, Guards, Right
 from meshd.api.http.message import json_response
 from meshd.errors import Busy
 from tests.api.http.echo_server import SMALL, Echo, ask, connect, get, run
+from tests.api.keys import GUEST, OTHER, OWN, guards
 from tests.api.rig import Rig, client
 from tests.fakes.chain import FakeChain
-
-OWN, GUEST, OTHER = ({"x-api-key": key} for key in ("room-key", "mesh-ask-1", "mesh-ask-2"))
-
-
-def guards(invites):
-    own = ApiKey.of("room-key", Right.ADMIN, own=True)
-    return Guards(Access((own,), more_keys=lambda: [ApiKey.of(key, Right.INFER) for key in invites]))
 
 
 @given(st.lists(st.tuples(st.sampled_from("abcdefgh"), st.integers(1, 40)), max_size=60))

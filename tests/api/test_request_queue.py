@@ -16,11 +16,11 @@ from meshd.api.http.connection import HttpLimits
 from meshd.api.http.message import Request, json_response
 from meshd.api.http.server import HttpServer, listen
 from meshd.api.request_queue import RequestQueue
-from meshd.config import DEFAULT_SESSIONS
 from meshd.errors import MeshdError
+from meshd.vocabulary import DEFAULT_SESSIONS
 from tests.api.http.echo_server import ask
+from tests.api.keys import guards
 from tests.api.rig import LOOPBACK, Rig
-from tests.api.test_fairness import guards
 from tests.fakes.chain import FakeChain
 
 CHAT = {"messages": [{"role": "user", "content": "hi"}], "max_tokens": 2, "stream": False}

@@ -15,12 +15,11 @@ import trio
 from meshd.api.attachments import pdf_reader
 from meshd.api.attachments.pdf_reader import PdfRequest, PdfText
 from meshd.api.http.budget import OWNER
-from meshd.config import DEFAULT_SESSIONS
 from meshd.errors import CallerError, NotReady
 from meshd.fair_queue import FairQueue
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
-from meshd.vocabulary import MB
+from meshd.vocabulary import DEFAULT_SESSIONS, MB
 
 # This is the time limit for extracting the text of one PDF.
 READ_TIMEOUT_S: Final = 60.0

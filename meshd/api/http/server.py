@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Sequence
+import socket
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
@@ -66,6 +68,41 @@ async def _bind(endpoint: Endpoint, flag: str) -> list[trio.SocketListener]:
         number = cause.errno if isinstance(cause, OSError) else None
         why = _BIND_ERROR_MESSAGES.get(number or 0, str(cause))
         raise LocalError(f"cannot listen on {endpoint} ({flag}): {why}") from error
+
+
+class _BatchListener(trio.abc.Listener[trio.SocketStream]):
+    """Accepts up to ``batch()`` pending connections in one turn of the event loop.
+
+    trio accepts one per turn. On a busy node, a health check would then wait behind a whole burst in the backlog.
+    """
+
+    def __init__(self, listener: trio.SocketListener, batch: Callable[[], int]) -> None:
+        self._listener = listener
+        self._batch = batch
+        self._left = 0
+
+    async def accept(self) -> trio.SocketStream:
+        if self._left > 0:
+            self._left -= 1
+            with suppress(OSError):  # Usually the backlog is empty. trio handles any other error below.
+                return self._accept_pending()
+        stream = await self._listener.accept()
+        self._left = self._batch() - 1
+        return stream
+
+    def _accept_pending(self) -> trio.SocketStream:
+        own = self._listener.socket
+        if own.fileno() < 0:
+            raise OSError(errno.EBADF, "the server has shut down")
+        borrowed = socket.socket(own.family, own.type, own.proto, own.fileno())
+        try:
+            borrowed.setblocking(False)
+            return trio.SocketStream(trio.socket.from_stdlib_socket(borrowed.accept()[0]))
+        finally:
+            borrowed.detach()
+
+    async def aclose(self) -> None:
+        await self._listener.aclose()
 
 
 class _Slots:
@@ -151,12 +188,13 @@ class HttpServer:
 
         Return after `shutdown` is called, once all connections have closed or the grace period has ended.
         """
+        listeners = [_BatchListener(listener, self._accept_batch) for listener in self._listeners]
         try:
             with self._everything:
                 async with trio.open_nursery() as nursery:
                     with self._accepting:
                         await trio.serve_listeners(
-                            self.serve, self._listeners, handler_nursery=nursery, task_status=_Ready(task_status)
+                            self.serve, listeners, handler_nursery=nursery, task_status=_Ready(task_status)
                         )
         finally:
             for listener in self._listeners:
@@ -177,6 +215,11 @@ class HttpServer:
         self._everything.deadline = end_by + ERROR_WRITE_S
         for connection in self._connections:
             connection.finish(end_by)
+
+    def _accept_batch(self) -> int:
+        """Return how many connections to accept at once. The free slots must hold the batches of several turns."""
+        free = self._limits.connections - len(self._regular.taken)
+        return min(self._limits.reserve, (free + self._limits.reserve) // 4)
 
     async def _place(self, connection: Connection) -> bool:
         """Try to move a connection to a regular slot, waiting briefly for an idle connection to become evictable."""

@@ -43,10 +43,17 @@ class ModelLookup:
 
     def meant(self, model: str) -> str:
         """Resolve an alias to the model's name in the cluster (see `find_model`). An unknown name is returned unchanged."""
-        if self.local(model):
+        if self.local(model) or self._is_offered(model):
             return model
         starting = [each.name for each in self._node.models() if each.name and each.spec() is None]
         return find_model(model, list(dict.fromkeys([*self.names(), *starting]))) or model
+
+    def _is_offered(self, model: str) -> bool:
+        """Whether a member offers a model with exactly this name or digest. This is much cheaper than `hives`."""
+        members = (member for member in self.first.directory().members.values() if member.is_here)
+        return any(
+            model in (offer.model, offer.digest) for member in members for offer in member.advert.offers if offer.digest
+        )
 
     def served_name(self, model: str) -> str | None:
         """Resolve an alias without loading its model. See `OnDemand.served_name`."""

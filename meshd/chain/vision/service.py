@@ -20,7 +20,6 @@ import trio
 from meshd.chain.vision.cache import CachedImage, ImageCache
 from meshd.chain.vision.decoder import NEEDS_MEMORY
 from meshd.chain.vision.messages import KEEPALIVE_INTERVAL_S, BadPicture, Look, PictureFile, Seen, Unknown, Working
-from meshd.config import DEFAULT_SESSIONS
 from meshd.directory import Directory, Roster
 from meshd.errors import (
     BadFrame,
@@ -45,7 +44,7 @@ from meshd.models.sizes.projector import PROCESS_BYTES, image_cache_bytes
 from meshd.models.storage.store import LocalModel
 from meshd.reconnect import RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.system import device
-from meshd.vocabulary import MB, LayerRange, NodeId
+from meshd.vocabulary import DEFAULT_SESSIONS, MB, LayerRange, NodeId
 
 # Decoding an image file into pixels may take at most this long.
 DECODE_TIMEOUT_S: Final = 30.0

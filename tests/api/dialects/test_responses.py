@@ -10,8 +10,8 @@ from pydantic import BaseModel
 from meshd.api.dialects.recent_items import RecentItems
 from meshd.errors import NotReady
 from tests.api.dialects.entry import CITIES, FUNCTION, HI, RESULTS, TURN, Entry, call, saying
+from tests.api.keys import GUEST, OTHER, guards
 from tests.api.rig import client, served
-from tests.api.test_fairness import GUEST, OTHER, guards
 from tests.rooms import until
 
 

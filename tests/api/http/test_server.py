@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import socket
+from contextlib import ExitStack
 from dataclasses import replace
 
 import pytest
@@ -343,6 +345,21 @@ def test_beyond_the_reserve_connections_are_closed() -> None:
                 assert server.refused == 1
 
     run(test, replace(SMALL, connections=1, reserve=1))
+
+
+def test_a_backlog_is_accepted_in_few_turns_of_the_event_loop() -> None:
+    async def test(server: HttpServer, app: Echo) -> None:
+        address = server.endpoints[0]
+        with ExitStack() as clients:
+            for _ in range(60):
+                clients.enter_context(socket.create_connection((address.host, address.port)))
+            counts = set()
+            while server.connections < 60:
+                counts.add(server.connections)
+                await trio.sleep(0)
+            assert len(counts) < 10
+
+    run(test)
 
 
 def test_an_idle_connection_makes_room() -> None:
