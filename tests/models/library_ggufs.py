@@ -6,6 +6,7 @@ That test is taken from the bindings' source archive and compiled against the in
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 import shutil
 import subprocess
@@ -22,6 +23,7 @@ from meshd.inference.llama_engine.location import library_folder
 from meshd.install import bootstrap
 from meshd.install.downloads import Downloads
 from meshd.install.llama import SOURCE
+from meshd.models.files import FileLock
 from meshd.models.gguf.division import OWN_CACHES
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.writer import Part, write_gguf
@@ -86,8 +88,14 @@ def _program() -> Path:
     libraries = library_folder()
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "meshd" / "test-llama-archs"
     program = cache / hashlib.sha256(f"{SOURCE.sha256} {libraries} {HELPERS} {DEEPER}".encode()).hexdigest()[:12]
-    if program.exists():
-        return program
+    cache.mkdir(parents=True, exist_ok=True)
+    with FileLock(cache / "build.lock").held(math.inf):  # Several test processes may need the program at once.
+        if not program.exists():
+            _compile(program, cache, libraries)
+    return program
+
+
+def _compile(program: Path, cache: Path, libraries: Path) -> None:
     if (compiler := shutil.which(os.environ.get("CXX", "c++"))) is None:
         pytest.skip("needs a C++ compiler")
     address = bootstrap.address_of("llama-cpp-python", SOURCE.name, Path(sys.executable))
@@ -105,7 +113,6 @@ def _program() -> Path:
     flags = ["-std=c++17", "-w", "-Iinclude", "-Iggml/include", f"-L{libraries}", f"-Wl,-rpath,{libraries}"]
     command = [compiler, "tests/test-llama-archs.cpp", *flags, "-lllama", "-lggml", "-lggml-base", "-o", program]
     subprocess.run(command, check=True, cwd=cache)
-    return program
 
 
 def with_tokenizer(source: Path, target: Path, changed: Mapping[str, int]) -> Path:

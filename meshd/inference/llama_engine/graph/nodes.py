@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from meshd.errors import EngineFailed
@@ -15,6 +15,7 @@ from meshd.inference.llama_engine.graph.passes import GraphPart
 BLOCK_NUMBER: Final = re.compile(r"(?:(?<=^blk\.)|(?<=_l))\d+(?=\.|$)")
 """This pattern matches the layer number in the name of a weight or cache tensor."""
 _CACHE_NAME: Final = re.compile(rb"\w+_l\d+")  # llama.cpp ends the name of each cache tensor with its layer number.
+_LAST_NUMBER: Final = re.compile(rb"\d+$")
 
 _ADDRESS = ctypes.c_void_p
 _SIZE = ctypes.c_size_t
@@ -57,11 +58,28 @@ def _nodes_for_range(part: GraphPart, passage: RangePorts, graph: dict[int, Ggml
     results = [part.leave] if part.leave else [port.node for port in passage.exits]
     if lacking := {*entries, *results} - named.keys():
         raise EngineFailed(f"llama.cpp's graph has no {', '.join(sorted(lacking))}")
-    writes = [address for address, node in graph.items() if cache_written(node) in passage.blocks]
+    writes = _cache_writes(graph, passage.blocks)
     stops = {named[name] for name in entries}
     roots = [*stops, *writes, *(named[name] for name in results)]
     used = upstream(roots, lambda address: (source for source in graph[address].src if source in graph), stops)
     return [node for address, node in with_factors(graph, passage).items() if address in used]
+
+
+def _cache_writes(graph: Mapping[int, GgmlTensor], blocks: range) -> Iterator[int]:
+    """Yield the addresses of the graph nodes that write to the caches of ``blocks``.
+
+    Some graphs rename a cache, as Kimi Linear's does. Its block is then the number at the end of the
+    name. Without such a number, the cache may belong to any block, so the write is included.
+    """
+    buffers = cache_buffers(graph.values())
+    for address, node in graph.items():
+        if (block := cache_written(node)) is not None:
+            if block in blocks:
+                yield address
+        elif _writes_in_place(node) and node.whole().buffer in buffers:
+            number = _LAST_NUMBER.search(node.whole().name)
+            if number is None or int(number[0]) in blocks:
+                yield address
 
 
 def with_factors(graph: Mapping[int, GgmlTensor], passage: RangePorts) -> Mapping[int, GgmlTensor]:
@@ -101,10 +119,14 @@ def cache_buffers(nodes: Iterable[GgmlTensor]) -> set[int]:
 
 def cache_written(node: GgmlTensor) -> int | None:
     """Return the number of the block whose cache ``node`` writes to, or None."""
-    if not node.view_src or node.op in map(operator, ("NONE", *VIEW_OPERATORS)):
+    if not _writes_in_place(node):
         return None
     block = block_of(GgmlTensor.from_address(node.view_src), -1)
     return block if block >= 0 else None
+
+
+def _writes_in_place(node: GgmlTensor) -> bool:
+    return bool(node.view_src) and node.op not in map(operator, ("NONE", *VIEW_OPERATORS))
 
 
 def rotate(rope: GgmlTensor | None, rotary: bytes) -> None:
