@@ -225,6 +225,23 @@ def test_no_kv_cache_crosses_between_libraries_that_differ(python_with, llama, c
     assert (bits_of(response) == bits_of(wanted)) == has_same_bits
 
 
+@pytest.mark.parametrize(
+    ("change", "architecture", "warning"),
+    [
+        ("operand", "gemma3", "FLASH_ATTN_EXT with unknown operands"),
+        ("in-place", "qwen35", "fails the check of moving recurrent states"),
+    ],
+)
+def test_what_meshd_does_not_recognise_is_left_to_the_library(python_with, tmp_path, change, architecture, warning):
+    source = tiny_gguf(tmp_path / "tiny.gguf", architecture, layers=4, kind="F32", tied=False, endless=True)
+    with replicas(pull(source, tmp_path), pinned=sys.executable, changed=python_with(change)) as room:
+        status = status_of(room, "changed")
+        wanted, found = (generate(room, name, max_tokens=20) for name in ("pinned", "changed"))
+    assert warning in " ".join(status["warnings"])
+    assert status["engine_info"]["kernels"] != "library"
+    assert found.tokens == wanted.tokens
+
+
 def engine_version(room):
     room.wait(timeout_s=PATIENCE_S)
     return status_of(room, "node")["engine_info"]["version"]

@@ -13,7 +13,7 @@ import functools
 import os
 import re
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from functools import partial
 from pathlib import Path
@@ -371,6 +371,14 @@ class Context:
         nodes = self._runner.prepare(partial(self._process, [0] * n, list(range(n)), wanted, tokens))
         lib.llama_memory_clear(self._memory, False)
         return nodes
+
+    def sample_graphs(self) -> Iterator[dict[int, GgmlTensor]]:
+        """Yield the graphs for a prefill block, a few tokens and a single token, which differ in some layers.
+
+        The context must be empty, and each graph is valid only until the next is recorded.
+        """
+        for rows, skipped in ((self.rows, self.rows - 1), (2, 0), (1, 0)):
+            yield self.record([0] * rows, first_output=skipped)
 
     def run(self, what: Pass, part: GraphPart, rows: Array, wanted: list[bool]) -> Array | None:
         """Run one forward pass on the float32 hidden states ``rows``, and return the output.

@@ -6,14 +6,17 @@ No other module instantiates these classes or checks which one is in use.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
+from meshd.inference.llama_engine.conformance.assumptions import Feature
+from meshd.inference.llama_engine.conformance.verdict import supports
 from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
-from meshd.inference.llama_engine.kv.deferring import DeferringKv
+from meshd.inference.llama_engine.kv.deferring import DeferringKv, StatesRefused
 from meshd.inference.llama_engine.kv.interface import SegmentKv
 from meshd.inference.llama_engine.kv.memory import KvMemory, WindowMemory
 from meshd.inference.llama_engine.kv.plain import PlainKv
-from meshd.inference.llama_engine.kv.recurrent import RecurrentKv
+from meshd.inference.llama_engine.kv.recurrent import RecurrentKv, ReorderedKv
 from meshd.inference.llama_engine.kv.states import DeferringState, LlamaState, RecomputingState, SlidingWindowState
 from meshd.inference.llama_engine.kv.swapped import SwappedKv
 from meshd.inference.llama_engine.kv.windowed import WindowedKv, WindowsRefused, with_shortest_window
@@ -68,9 +71,10 @@ def _kv(blocks: SegmentBlocks, weights: SegmentWeights, settings: SegmentSetting
         return SwappedKv(blocks, weights, settings)
     if not architecture_of(settings.metadata).recurrent:
         return PlainKv(blocks, weights, settings)
-    if settings.backend:
-        return DeferringKv(blocks, weights, settings, settings.backend)
-    return RecurrentKv(blocks, weights, settings)
+    if settings.backend and supports(Feature.STATE_MOVES):
+        with suppress(StatesRefused):  # `calibration.py` warns about the fallback.
+            return DeferringKv(blocks, weights, settings, settings.backend)
+    return ReorderedKv(blocks, weights, settings)
 
 
 def sessions_for(

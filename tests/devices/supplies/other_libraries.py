@@ -28,6 +28,36 @@ MINOR_RELEASE = (
 # Each of these is applied on top of `MINOR_RELEASE`.
 CHANGES = {
     "minor": (),
+    # Recurrent states that are already in their cells are read there, so such a graph neither gathers nor moves any.
+    "in-place": (
+        Patch("src/llama-graph.cpp", r"res &= \S*rs_z == .*;", "res = false;"),
+        Patch(
+            "src/llama-graph.cpp",
+            r"ggml_tensor \* state_copy = get_state_rows",
+            r"""const int head = kv_state->get_head();
+            bool stay = !get_state_rows && kv_state->get_n_rs() == n_seqs;
+            for (int i = 0; stay && i < n_seqs; i++) {
+                stay = kv_state->get_rs_z() != head + i && kv_state->s_copy(i) == head + i;
+            }
+            if (stay) {
+                ggml_build_forward_expand(gf, inp->s_copy_main);
+                return ggml_view_2d(ctx0, s, state_size, n_seqs, s->nb[1], head * s->nb[1]);
+            }
+            \g<0>""",
+        ),
+    ),
+    # Gemma 3's attention takes its queries from a new operand, and has zeros in the usual one.
+    "operand": (
+        Patch(
+            "src/llama-graph.cpp",
+            r"ggml_flash_attn_ext_add_sinks\(cur, sinks\);",
+            r"""\g<0> if (model.arch == LLM_ARCH_GEMMA3) {
+                cur->src[0] = ggml_scale(ctx0, ggml_cont(ctx0, q), 0.0f);
+                cur->src[6] = q;
+            }""",
+        ),
+        Patch("ggml/src/ggml-cpu/ops.cpp", r"(\* q += dst->src)\[0\]", r"\1[dst->src[6] ? 6 : 0]"),
+    ),
     "architecture": tuple(Patch("src/llama-arch.cpp", f'"{old}"', f'"{new}"') for old, new in NEW_NAMES.items()),
     # The layers are saved in reverse order. All sizes stay the same, so the pin would load such a state without an error.
     "state": (

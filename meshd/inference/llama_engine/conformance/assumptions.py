@@ -22,6 +22,7 @@ class Feature(Enum):
     SURVEY = "models of unlisted architectures cannot be analysed"
     REPLICATION = "KV caches are not replicated or saved to the disk"
     WINDOW_CACHE = "sliding windows keep all tokens"
+    STATE_MOVES = "models with recurrent layers are slower, especially with speculative decoding"
     Q8_CACHE = "a KV cache in q8 is unavailable"
     ATTENTION_SCALE = "Gemma 27B cannot be sharded"
     IMAGES = "images cannot be read"
@@ -39,7 +40,14 @@ class Assumption:
     features: tuple[Feature, ...] = ()
 
 
-_NEED_GRAPHS: Final = (Feature.OWN_GRAPHS, Feature.KERNELS, Feature.STREAMING, Feature.SURVEY, Feature.WINDOW_CACHE)
+_NEED_GRAPHS: Final = (
+    Feature.OWN_GRAPHS,
+    Feature.KERNELS,
+    Feature.STREAMING,
+    Feature.SURVEY,
+    Feature.WINDOW_CACHE,
+    Feature.STATE_MOVES,
+)
 _NEED_TENSOR_LIST: Final = (Feature.MAPPED_WEIGHTS, Feature.STREAMING, Feature.SURVEY, Feature.Q8_CACHE)
 
 ASSUMPTIONS: Final = (
@@ -66,6 +74,7 @@ ASSUMPTIONS: Final = (
     Assumption("kernel_results", "calling meshd's kernels from a graph", (Feature.KERNELS,)),
     Assumption("state_format", "the format of a saved state", (Feature.REPLICATION, Feature.WINDOW_CACHE)),
     Assumption("window_clearing", "clearing only the sliding-window cache", (Feature.WINDOW_CACHE,)),
+    Assumption("state_moves", "moving recurrent states between cells", (Feature.STATE_MOVES,)),
     Assumption("cache_discovery", "finding a model's caches in its graph and log", (Feature.SURVEY,)),
     Assumption("node_limit", "raising the limit on graph nodes", (Feature.Q8_CACHE,)),
     Assumption("attention_scale", "the attention scale in the model's C++ class", (Feature.ATTENTION_SCALE,)),
@@ -77,6 +86,8 @@ The remaining assumptions differ by model, so an engine checks them with the mod
 
 * Its shard boundaries and cache sizes are those in its survey or in the table of architectures (`comparison.py`).
 * Its graph has the named nodes (`graph/nodes.py`, `head_context.py`, `graph/relative_bias.py`).
+* Its nodes have only known operands and parameters (`graph/known_nodes.py`).
+* Its graph moves recurrent states like those of the tiny models (`kv/deferring.py`).
 * Its operands have shapes that meshd's kernels support (`kernels/coverage.py`).
 * Its saved state fits a known pattern (`kv/state_format.py`, `kv/state_fields.py`).
 * Its GGUF file sets the sliding window, and only flash attention reads that cache (`kv/windowed.py`).

@@ -26,14 +26,19 @@ from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.conformance.assumptions import expect
 from meshd.inference.llama_engine.conformance.probe_model import (
     HEAD_WIDTH,
+    HYBRID,
     LAYERS,
+    PLAIN,
+    RECURRENT,
     VOCABULARY,
     WIDTH,
+    WINDOWED,
     embedding_table,
     probe_model,
 )
 from meshd.inference.llama_engine.ggml import F16, Q8_0, Array, CpuBackend
 from meshd.inference.llama_engine.graph.passes import LOGITS, GraphPart, Pass
+from meshd.inference.llama_engine.graph.state_cells import StateCells
 from meshd.inference.llama_engine.kernels.native import kernels_for
 from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
 from meshd.inference.llama_engine.kv.state_format import SAMPLE_POSITION, SequenceFormat
@@ -65,7 +70,7 @@ def parameter_structs() -> None:
     unspecified = dict.fromkeys(("rope_scaling_type", "pooling_type", "attention_type", "yarn_beta_slow"), -1)
     others = {"n_seq_max": 1, "type_k": F16, "type_v": F16, "embeddings": False, "offload_kqv": True, "n_samplers": 0}
     _expect_defaults(lib.llama_context_default_params, unspecified | others)
-    expect(np.isfinite(_reference()).all(), "a tiny model gives logits that are not finite")
+    expect(np.isfinite(_reference(PLAIN)).all(), "a tiny model gives logits that are not finite")
 
 
 def error_log() -> None:
@@ -162,17 +167,32 @@ def state_format() -> None:
 def window_clearing() -> None:
     """Run a model with meshd's sliding-window cache, and check that llama.cpp's stays empty."""
     windows = WindowCache(16, KV_F16, lambda: None)
-    with _context(with_shortest_window(_probe(windowed=True)), own_graphs=True, windows=windows) as context:
+    with _context(with_shortest_window(_probe(WINDOWED)), own_graphs=True, windows=windows) as context:
         expect(windows.take_over(context.nodes, [0], prunes=True), "its graph reads the cache in another way")
         _run(context, _ALL[:3])
         expect(len(context.read_sequence(0, partly=True)) < WIDTH, "the cache keeps its tokens")
         expect(context.write_sequence(0, context.read_sequence(0).tobytes()), "a saved state is not restored")
-        _expect_logits(_run(context, _ALL[3:]), windowed=True)
+        _expect_logits(_run(context, _ALL[3:]), WINDOWED)
+
+
+def state_moves() -> None:
+    """Run recurrent models while meshd moves their states: those of new, continued, forked and scattered sequences."""
+    for architecture in (HYBRID, RECURRENT):
+        with _context(_probe(architecture), own_graphs=True, rules=lambda _what, graph: [StateCells(graph)]) as context:
+            run = functools.partial(_expect_batch, context, architecture)
+            run(sequences=[0, 0], positions=[0, 1])
+            run(sequences=[2], positions=[0])
+            run(sequences=[0], positions=[2])
+            context.share(0, 1, 0)
+            # The next batch displaces sequence 2, whose cell lies between those of the others.
+            run(sequences=[0, 1], positions=[3, 3])
+            run(sequences=[0, 1], positions=[4, 4])
+            run(sequences=[2, 2], positions=[1, 2])
 
 
 def cache_discovery() -> None:
     """Check that a survey finds the cache sizes and the sliding-window layer."""
-    with traced(_probe(windowed=True), _TOKENS) as graph:
+    with traced(_probe(WINDOWED), _TOKENS) as graph:
         found = graph.memory(LAYERS)
     expect((found.cached, found.windowed) == ((2 * WIDTH,) * LAYERS, (0,)), "it shows other caches")
 
@@ -189,13 +209,13 @@ def node_limit() -> None:
 
 def attention_scale() -> None:
     """Halving the scale must undo a doubling of the queries."""
-    piece = _probe(windowed=True)
+    piece = _probe(WINDOWED)
     for index, part in enumerate(piece.parts):
         if part.pieces and ".attn_q." in part.name:
             doubled = 2 * np.frombuffer(b"".join(part.pieces()), np.float32)
             piece.parts[index] = replace(part, pieces=functools.partial(iter, (doubled.tobytes(),)))
     with closing(Model(replace(piece, attention_widths=(HEAD_WIDTH, 4 * HEAD_WIDTH)))) as model:
-        _expect_logits(_public_logits(model.handle), windowed=True)
+        _expect_logits(_public_logits(model.handle), WINDOWED)
 
 
 def multimodal() -> None:
@@ -224,15 +244,15 @@ def _scratch() -> Path:
     return Path(tempfile.gettempdir())
 
 
-def _probe(*, windowed: bool = False) -> GgufSlice:
-    return probe_model(_scratch(), windowed=windowed)
+def _probe(architecture: str = PLAIN) -> GgufSlice:
+    return probe_model(_scratch(), architecture)
 
 
 @functools.cache
-def _reference(*, windowed: bool = False) -> Array:
+def _reference(architecture: str) -> Array:
     """Return the logits of `_TOKENS` from a model that llama.cpp has loaded from an ordinary file."""
     start()
-    piece = _probe(windowed=windowed)
+    piece = _probe(architecture)
     path = _scratch() / "probe.gguf"
     write_gguf(path, piece.metadata, piece.parts, lambda _part: None)
     no_gpus = (ctypes.c_void_p * 1)()
@@ -262,9 +282,21 @@ def _public_logits(model: int) -> Array:
     return np.array(logits)
 
 
-def _expect_logits(logits: Array, *, windowed: bool = False) -> None:
+def _expect_logits(logits: Array, architecture: str = PLAIN) -> None:
     """Raise Violated unless ``logits`` are those of the last tokens, apart from rounding."""
-    wanted = _reference(windowed=windowed)[-len(logits) :]
+    _expect_close(logits, _reference(architecture)[-len(logits) :])
+
+
+def _expect_batch(context: Context, architecture: str, sequences: list[int], positions: list[int]) -> None:
+    """Run the tokens at ``positions`` in their ``sequences``, and raise Violated unless the logits are right."""
+    lookup = context.nodes[0]  # Architectures differ in their name for the embedding lookup.
+    part = replace(_WHOLE, entry=lookup.name.decode())
+    rows = embedding_table()[_TOKENS][positions]
+    logits = context.run(Pass(sequences=sequences, positions=positions), part, rows, [True] * len(rows))
+    _expect_close(logits, _reference(architecture)[positions])
+
+
+def _expect_close(logits: Array, wanted: Array) -> None:
     expect(np.linalg.norm(logits - wanted) < _TOLERANCE * np.linalg.norm(wanted), "a tiny model gives other logits")
 
 

@@ -13,7 +13,8 @@ from typing import Final
 
 import numpy as np
 
-from meshd.inference.llama_engine.ggml import Array, GgmlTensor, operator
+from meshd.inference.llama_engine.ggml import Array, GgmlTensor
+from meshd.inference.llama_engine.graph.known_nodes import is_known_as
 from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 
 # These are the indices of the mask and the KV cell list among the operands of a flash attention node.
@@ -26,7 +27,7 @@ MASKED: Final = 0xFC00  # An attention mask hides a KV cell with this bit patter
 
 def lacks_cell_list(node: GgmlTensor) -> bool:
     """Whether ``node`` is flash attention over a KV cache, and lacks the operand that lists which KV cells to read."""
-    return node.op == operator("FLASH_ATTN_EXT") and not node.src[LIST] and node.source(1).name.startswith(b"cache_")
+    return is_known_as(node, "FLASH_ATTN_EXT") and not node.src[LIST] and node.source(1).name.startswith(b"cache_")
 
 
 def can_take_list(node: GgmlTensor) -> bool:
@@ -35,7 +36,7 @@ def can_take_list(node: GgmlTensor) -> bool:
     The graph node must be flash attention without such an operand, and all its queries must use the same keys. The keys
     need not come directly from a KV cache.
     """
-    return node.op == operator("FLASH_ATTN_EXT") and not node.src[LIST] and node.source(0).ne[3] == 1
+    return is_known_as(node, "FLASH_ATTN_EXT") and not node.src[LIST] and node.source(0).ne[3] == 1
 
 
 class CellLists(NodeRule):

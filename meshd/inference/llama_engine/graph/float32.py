@@ -17,6 +17,7 @@ from typing import Final
 import numpy as np
 
 from meshd.inference.llama_engine.ggml import COMPUTE, F32, Array, CpuBackend, GgmlTensor, Graph, operator
+from meshd.inference.llama_engine.graph.known_nodes import is_known
 from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 
 _STRIPE_VALUES: Final = 1 << 19  # About this many weights are dequantised at a time, so that they fit in the CPU cache.
@@ -36,7 +37,7 @@ class Float32Matmuls(NodeRule):
         self._threads = threads
 
     def steps(self, node: GgmlTensor) -> list[Step] | None:
-        if not rounds_activations(node):
+        if not (is_known(node) and rounds_activations(node)):
             return None
         if node.op == operator("MUL_MAT_ID"):
             return [partial(_multiply_experts, self._threads, node)]

@@ -14,7 +14,8 @@ from typing import Final
 import numpy as np
 
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.ggml import COMPUTE, F32, Array, CpuBackend, GgmlTensor, Graph, operator
+from meshd.inference.llama_engine.ggml import COMPUTE, F32, Array, CpuBackend, GgmlTensor, Graph
+from meshd.inference.llama_engine.graph.known_nodes import is_known_as
 from meshd.inference.llama_engine.graph.program import Program
 from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 from meshd.inference.llama_engine.kernels.native import Scratch
@@ -69,7 +70,7 @@ class Lockstep(NodeRule):
         self._reached: list[_Operands] = []  # The running program adds the matmul at which it must pause.
 
     def steps(self, node: GgmlTensor) -> Sequence[Step] | None:
-        if node.op != operator("MUL_MAT") or not (node.flags & COMPUTE and all(node.ne)):
+        if not is_known_as(node, "MUL_MAT") or not (node.flags & COMPUTE and all(node.ne)):
             return None
         weights = node.source(0)
         is_large = weights.ne[3] * weights.nb[3] >= MIN_BATCHED_BYTES

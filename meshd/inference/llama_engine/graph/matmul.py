@@ -18,7 +18,8 @@ from typing import Final
 import numpy as np
 
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.ggml import F32, Array, CpuBackend, GgmlTensor, Graph, operator
+from meshd.inference.llama_engine.ggml import F32, Array, CpuBackend, GgmlTensor, Graph
+from meshd.inference.llama_engine.graph.known_nodes import is_known_as
 from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
 
@@ -40,7 +41,7 @@ class MatmulPlan(NodeRule):
     multiply: Callable[[GgmlTensor], None]
 
     def steps(self, node: GgmlTensor) -> Sequence[Step] | None:
-        if node.op != operator("MUL_MAT"):
+        if not is_known_as(node, "MUL_MAT"):
             return None
         weights = node.src[0]
         if weights in self.outside and all(node.ne):

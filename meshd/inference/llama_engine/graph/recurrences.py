@@ -32,6 +32,7 @@ from meshd.inference.llama_engine.ggml import (
     operator,
 )
 from meshd.inference.llama_engine.graph.cell_lists import I32, point_at
+from meshd.inference.llama_engine.graph.known_nodes import is_known, is_known_as
 from meshd.inference.llama_engine.graph.state_cells import is_gathered_from, is_move, recurrent_caches
 from meshd.inference.llama_engine.kernels.native import Kernels, Scratch
 from meshd.inference.llama_engine.kernels.operators import kernel_for, name_of
@@ -216,7 +217,7 @@ def state_writes(graph: Mapping[int, GgmlTensor]) -> dict[int, GgmlTensor] | Non
     writes = {node.source(0).view_src: node for node in stores if _stores_new_state(node)}
 
     gathers = {at for at, node in work.items() if node.src[0] and node.source(0).view_src in caches}
-    gathers = {at for at in gathers if graph[at].op == operator("GET_ROWS")}
+    gathers = {at for at in gathers if is_known_as(graph[at], "GET_ROWS")}
     states = caches | gathers
     states |= {address for address, node in graph.items() if node.op in views and node.view_src in states}
     readers = {at for at, node in work.items() if node.view_src not in caches and not states.isdisjoint(node.src)}
@@ -227,7 +228,7 @@ def _stores_new_state(write: GgmlTensor) -> bool:
     """Whether the graph node ``write`` stores a convolution's or a scan's new state where its old state was read from."""
     written = write.source(0)
     node = written.whole()
-    if write.op != operator("CPY") or write.type != F32 or not written.view_src:
+    if not (is_known_as(write, "CPY") and is_known(node)) or write.type != F32 or not written.view_src:
         return False
     if node.op == operator("CONCAT"):
         old, new = node.source(0), node.source(1)

@@ -8,13 +8,18 @@ before the pass instead, and only for the cells that change.
 from __future__ import annotations
 
 import ctypes
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.conformance.assumptions import REMEDY
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor, operator
+from meshd.inference.llama_engine.graph.known_nodes import is_known_as
 from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 
 _SOURCES: Final = b"rs_s_copy"  # This graph input gives the cell that currently holds each recurrent state of a pass.
+_STATE_CACHE: Final = re.compile(rb"cache_[rs]_l\d+")  # Most graphs keep these names of the recurrent state caches.
 
 
 def recurrent_caches(nodes: Iterable[GgmlTensor]) -> set[int]:
@@ -27,7 +32,7 @@ def recurrent_caches(nodes: Iterable[GgmlTensor]) -> set[int]:
 
 def is_gathered_from(tensor: GgmlTensor, cache: int) -> bool:
     """Whether ``tensor`` is a forward pass's working copy of recurrent states that were read from ``cache``."""
-    return bool(tensor.op == operator("GET_ROWS") and tensor.source(0).view_src == cache)
+    return bool(is_known_as(tensor, "GET_ROWS") and tensor.source(0).view_src == cache)
 
 
 def is_move(node: GgmlTensor) -> bool:
@@ -35,16 +40,30 @@ def is_move(node: GgmlTensor) -> bool:
 
     Such a node either clears a cell, or writes back the states of sessions that are not in the batch.
     """
-    if node.op != operator("CPY"):
-        return bool(node.op == operator("FILL"))
+    if not is_known_as(node, "CPY"):
+        return is_known_as(node, "FILL") and not node.op_params[0]
     given = node.source(0)
     return given.op == operator("VIEW") and is_gathered_from(given.source(0), node.view_src)
 
 
+def has_known_moves(graph: Mapping[int, GgmlTensor]) -> bool:
+    """Whether a graph clears, gathers and writes back every recurrent state cache in the way that `StateCells` replaces."""
+    caches = recurrent_caches(graph.values())
+    viewed = {at: GgmlTensor.from_address(at) for at in {node.view_src for node in graph.values()} - graph.keys() if at}
+    named = {at for at, leaf in viewed.items() if leaf.ne[0] and _STATE_CACHE.fullmatch(leaf.name)}
+    moves = {(node.view_src, node.op) for node in graph.values() if node.view_src in caches and is_move(node)}
+    return bool(caches) and moves == {(cache, operator(name)) for cache in caches | named for name in ("FILL", "CPY")}
+
+
 class StateCells(NodeRule):
-    """A rule that moves recurrent states into place before a pass, replacing the graph nodes that normally do so."""
+    """A rule that moves recurrent states into place before a pass, replacing the graph nodes that normally do so.
+
+    Raises EngineFailed unless the graph `has_known_moves`.
+    """
 
     def __init__(self, graph: Mapping[int, GgmlTensor]) -> None:
+        if not has_known_moves(graph):
+            raise EngineFailed(f"llama.cpp reads the recurrent states of this pass in an unknown way; {REMEDY}")
         self._caches = recurrent_caches(graph.values())
         # All layers move their states in the same way, so it is enough to inspect one graph node per operator.
         moves = {node.op: node for node in graph.values() if self._moves(node)}

@@ -12,6 +12,7 @@ from functools import partial
 import numpy as np
 
 from meshd.inference.llama_engine.ggml import COMPUTE, Array, GgmlTensor, operator
+from meshd.inference.llama_engine.graph.known_nodes import is_known_as
 from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 
 
@@ -19,7 +20,7 @@ class StableTopK(NodeRule):
     """A rule that selects an indexer's highest scores, and breaks ties by position."""
 
     def steps(self, node: GgmlTensor) -> list[Step] | None:
-        is_selection = node.op == operator("TOP_K") and node.source(0).op == operator("LIGHTNING_INDEXER")
+        is_selection = is_known_as(node, "TOP_K") and node.source(0).op == operator("LIGHTNING_INDEXER")
         if not (is_selection and node.flags & COMPUTE and all(node.ne)):
             return None
         return [partial(select_top_k, node.source(0).floats(), node.floats().view(np.int32))]

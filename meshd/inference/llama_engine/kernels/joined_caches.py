@@ -10,7 +10,8 @@ import ctypes
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from meshd.inference.llama_engine.ggml import GgmlTensor, operator
+from meshd.inference.llama_engine.ggml import GgmlTensor
+from meshd.inference.llama_engine.graph.known_nodes import is_known_as
 
 # The caches have the shape [width, heads, cells, 1], and attention reads them with their axes in this order.
 _ATTENTION_AXES: Final = [0, 2, 1, 3]
@@ -60,10 +61,10 @@ def _copies(operand: GgmlTensor) -> Iterator[GgmlTensor]:
 
 
 def _joins_caches(operand: GgmlTensor) -> bool:
-    if operand.op != operator("PERMUTE") or operand.op_params[:4] != _ATTENTION_AXES or operand.ne[3] != 1:
+    if not is_known_as(operand, "PERMUTE") or operand.op_params[:4] != _ATTENTION_AXES or operand.ne[3] != 1:
         return False
     joined = operand.source(0)
-    if joined.op != operator("CONCAT") or joined.op_params[0] != _CELL_AXIS:
+    if not is_known_as(joined, "CONCAT") or joined.op_params[0] != _CELL_AXIS:
         return False
     return all(_is_stored(cache) and cache.nb[0] == joined.nb[0] for cache in map(_uncopied, _parts(operand)))
 
@@ -79,5 +80,5 @@ def _parts(operand: GgmlTensor) -> list[GgmlTensor]:
 
 
 def _uncopied(part: GgmlTensor) -> GgmlTensor:
-    is_copy = part.op == operator("CONT") and part.source(0).ne[:] == part.ne[:]
+    is_copy = is_known_as(part, "CONT") and part.source(0).ne[:] == part.ne[:]
     return part.source(0) if is_copy else part

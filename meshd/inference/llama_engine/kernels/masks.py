@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from meshd.inference.llama_engine.ggml import INPUT, VIEW_OPERATORS, GgmlTensor, operator
+from meshd.inference.llama_engine.graph.known_nodes import is_known
 
 # These operators take their values from their first operand, or else write minus infinity.
 _MOVES: Final = (*VIEW_OPERATORS, "CPY", "CONT", "GET_ROWS", "TOP_K_MASK")
@@ -19,6 +20,8 @@ def is_binary(mask: GgmlTensor) -> bool:
     """
     if not mask.op:
         return bool(mask.flags & INPUT)
+    if not is_known(mask):
+        return False
     if mask.op == operator("FILL"):
         return not mask.op_params[0]
     if mask.op == operator("CONCAT"):
@@ -29,6 +32,8 @@ def is_binary(mask: GgmlTensor) -> bool:
 def most_visible(mask: GgmlTensor) -> int:
     """Return an upper bound on the number of visible KV cells in one row of ``mask``."""
     columns: int = mask.ne[0]
+    if not is_known(mask):
+        return columns
     if mask.op == operator("RESHAPE") and mask.source(0).ne[0] == columns:
         return most_visible(mask.source(0))
     if mask.op == operator("CONCAT") and mask.op_params[0] == 0:

@@ -1,7 +1,8 @@
 """Selects the meshd kernel, if any, for a node of a ggml graph.
 
 The kernels do not validate their tensors, and model files are untrusted. Every type, shape and stride that a kernel
-relies on is therefore checked here. A node that fails a check is left to llama.cpp.
+relies on is therefore checked here. A node that fails a check, or has an unknown operand or parameter
+(`known_nodes.py`), is left to llama.cpp.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Final
 
 from meshd.inference.llama_engine.ggml import F16, F32, Q8_0, VIEW_OPERATORS, GgmlTensor, function, operator
 from meshd.inference.llama_engine.graph.cell_lists import I32, LIST, MASK
+from meshd.inference.llama_engine.graph.known_nodes import is_known
 from meshd.inference.llama_engine.kernels.rope import FACTORS, RopeParameters
 from meshd.inference.llama_engine.kernels.sparse_attention import SPARSE_ATTENTION, has_selection
 from meshd.models.gguf.tensor_types import BLOCKS, TYPES
@@ -67,11 +69,13 @@ rounding.
 def kernel_for(node: GgmlTensor) -> str | None:
     """Return the name of the kernel that can compute ``node``, or None. A matmul also needs packed weights."""
     found = _choices().get(node.op)
-    return found(node) if found else None
+    return found(node) if found and is_known(node) else None
 
 
 def is_exact_in_library(node: GgmlTensor) -> bool:
     """Whether llama.cpp's result for ``node`` is bit-identical on every device and for every batch size."""
+    if not is_known(node):
+        return False
     if node.op == operator("ARANGE"):
         start, stop, step = struct.unpack_from("3f", node.op_params)
         return bool(start.is_integer() and step.is_integer() and 0 <= start < stop <= _MAX_FLOAT_INTEGER)
@@ -100,7 +104,7 @@ def _choices() -> dict[int, Callable[[GgmlTensor], str | None]]:
         "SUM_ROWS": lambda node: "sum_rows" if _keeps_rows(node, F32) else None,
         "ARGSORT": lambda node: ARGSORT if _can_rank(node) and node.ne[0] == node.source(0).ne[0] else None,
         "TOP_K": lambda node: TOP_K if _can_rank(node) else None,
-        "LIGHTNING_INDEXER": _indexer,
+        "LIGHTNING_INDEXER": lambda node: INDEXER if fits_indexer(node) else None,
         "POOL_1D": _max_pooling,
         "POOL_2D": _max_pooling,
         "ADD": lambda node: "binary_add" if _broadcasts(node) else None,
@@ -200,13 +204,13 @@ def _multiplies(node: GgmlTensor, max_rows: int) -> bool:
 def _matmul(node: GgmlTensor) -> str | None:
     sizes = zip(node.ne[2:], node.source(0).ne[2:], strict=True)
     has_matrices = all(matrices > 0 and planes % matrices == 0 for planes, matrices in sizes)
-    has_inputs = node.source(1).ne[1:] == node.ne[1:] and not node.src[2]
+    has_inputs = node.source(1).ne[1:] == node.ne[1:]
     return PRODUCT if has_matrices and has_inputs and _multiplies(node, _MAX_MATMUL_ROWS) else None
 
 
 def _moe_matmul(node: GgmlTensor) -> str | None:
     ids = node.source(2)
-    has_ids = _has_contiguous_rows(ids, I32) and ids.ne[:] == [*node.ne[1:3], 1, 1] and not node.src[3]
+    has_ids = _has_contiguous_rows(ids, I32) and ids.ne[:] == [*node.ne[1:3], 1, 1]
     has_inputs = node.source(1).ne[2:] == node.ne[2:] and node.source(1).ne[1] > 0 and node.ne[3] == 1
     has_experts = node.source(0).ne[2] <= _MAX_EXPERTS and node.source(0).ne[3] == 1
     return PRODUCT if has_ids and has_inputs and has_experts and _multiplies(node, _MAX_MOE_ROWS) else None
@@ -236,7 +240,8 @@ def _indexer_rotation(node: GgmlTensor) -> str | None:
     return INDEXER_ROTATION if has_width and has_rows else None
 
 
-def _indexer(node: GgmlTensor) -> str | None:
+def fits_indexer(node: GgmlTensor) -> bool:
+    """Whether the indexer's kernel supports a known node, to which meshd may have added `KEY_ROWS_OPERAND`."""
     queries, keys, weights, mask = (node.source(index) for index in range(4))
     width, heads, tokens, streams = queries.ne
     cells = node.ne[0]
@@ -249,7 +254,7 @@ def _indexer(node: GgmlTensor) -> str | None:
     has_weights = heads > 0 and weights.ne[:] == [heads, tokens, 1, streams]
     has_mask = _has_contiguous_rows(mask, F16) and mask.ne[:3] == [cells, tokens, 1] and mask.ne[3] > 0
     fits = has_keys and has_weights and has_mask and node.ne[1:] == [tokens, 1, streams]
-    return INDEXER if fits and all(map(_has_contiguous_rows, (node, queries, weights))) else None
+    return bool(fits) and all(map(_has_contiguous_rows, (node, queries, weights)))
 
 
 def _has_key_rows(tensor: GgmlTensor) -> bool:

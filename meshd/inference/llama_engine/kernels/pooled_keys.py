@@ -11,13 +11,13 @@ from collections.abc import Sequence
 
 from meshd.inference.llama_engine.ggml import GgmlTensor, operator
 from meshd.inference.llama_engine.graph.cell_lists import I32
-from meshd.inference.llama_engine.kernels.operators import INDEXER, KEY_ROWS_OPERAND, kernel_for
+from meshd.inference.llama_engine.graph.known_nodes import is_known_as
+from meshd.inference.llama_engine.kernels.operators import KEY_ROWS_OPERAND, fits_indexer
 
 
 def without_gathers(nodes: Sequence[GgmlTensor]) -> dict[int, GgmlTensor]:
     """Return replacements for the indexers among ``nodes`` and for their gathers, keyed by the replaced node's ``id``."""
-    scoring = operator("LIGHTNING_INDEXER")
-    indexers = [place for place, node in enumerate(nodes) if node.op == scoring and _gathers_keys(node)]
+    indexers = [place for place, node in enumerate(nodes) if _gathers_keys(node)]
     if not indexers:
         return {}
     readers = defaultdict(list)  # This maps a tensor's address to the places of the nodes that read it.
@@ -38,9 +38,11 @@ def without_gathers(nodes: Sequence[GgmlTensor]) -> dict[int, GgmlTensor]:
 
 
 def _gathers_keys(indexer: GgmlTensor) -> bool:
-    """Whether an indexer's keys are rows that the graph gathers from a cache."""
+    """Whether a node is an indexer whose keys are rows that the graph gathers from a cache."""
+    if not is_known_as(indexer, "LIGHTNING_INDEXER"):
+        return False
     keys = indexer.source(1)
-    if keys.op != operator("RESHAPE") or keys.source(0).op != operator("GET_ROWS"):
+    if not (is_known_as(keys, "RESHAPE") and is_known_as(keys.source(0), "GET_ROWS")):
         return False
     cache = keys.source(0).source(0).whole()
     return not cache.op and bool(cache.name.startswith(b"cache_"))
@@ -62,5 +64,5 @@ def _replacements(span: Sequence[GgmlTensor]) -> dict[int, GgmlTensor]:
     keys = table.reshaped((table.ne[0], 1, *table.ne[1:3]), (table.nb[0], table.nb[1], *table.nb[1:3]))
     in_place = indexer.with_sources({1: keys, KEY_ROWS_OPERAND: rows})
     may_change_cache = any(node.whole().data == table.whole().data for node in between)
-    is_safe = gather.ne[2:] == [1, 1] and not may_change_cache and kernel_for(in_place) == INDEXER
+    is_safe = gather.ne[2:] == [1, 1] and not may_change_cache and fits_indexer(in_place)
     return {id(gather): rows, id(indexer): in_place} if is_safe else {}

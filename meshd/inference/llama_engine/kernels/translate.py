@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterable, Sequence
 
 from meshd.inference.llama_engine.ggml import COMPUTE, Array, GgmlTensor, operator
+from meshd.inference.llama_engine.graph.known_nodes import has_unknown_form
 from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.kernels import operators, rope
 from meshd.inference.llama_engine.kernels.attention import AttentionPlan
@@ -59,6 +60,8 @@ class SliceKernels:
         return {self._describe(node) for node in left}
 
     def _describe(self, node: GgmlTensor) -> str:
+        if has_unknown_form(node):
+            return f"{operators.name_of(node)} with unknown operands or parameters"
         is_plain_product = kernel_for(node) == PRODUCT and not node.source(0).op
         return TYPES(node.source(0).type).name if is_plain_product else operators.name_of(node)
 
@@ -87,13 +90,12 @@ class GraphCalls(NodeRule):
     def steps(self, node: GgmlTensor) -> Sequence[GgmlTensor] | None:
         """Return the kernel calls that replace ``node``, or None if llama.cpp computes it."""
         if (replacement := self._replacements.get(id(node))) is not None:
-            return self._calls(replacement) or [replacement]
-        return self._calls(node)
+            is_indexer = node.op == operator("LIGHTNING_INDEXER")
+            return self._calls(replacement, operators.INDEXER if is_indexer else None) or [replacement]
+        return self._calls(node, self._own.kernel_for(node))
 
-    def _calls(self, node: GgmlTensor) -> Sequence[GgmlTensor] | None:
-        is_work = node.flags & COMPUTE and all(node.ne)
-        kernel = self._own.kernel_for(node) if is_work else None
-        if kernel is None:
+    def _calls(self, node: GgmlTensor, kernel: str | None) -> Sequence[GgmlTensor] | None:
+        if kernel is None or not (node.flags & COMPUTE and all(node.ne)):
             return [] if id(node) in self._unread else None
         self._kept.append(node)
         if kernel == PRODUCT:

@@ -12,7 +12,7 @@ from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
 from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
 from meshd.inference.llama_engine.graph.recurrences import state_writes
 from meshd.inference.llama_engine.graph.rules import NodeRule
-from meshd.inference.llama_engine.graph.state_cells import StateCells
+from meshd.inference.llama_engine.graph.state_cells import StateCells, has_known_moves
 from meshd.inference.llama_engine.kv.recurrent import RecurrentKv
 from meshd.inference.llama_engine.kv.updates import DeferredUpdates, UpdateRule, Updates
 from meshd.inference.llama_engine.settings import SegmentSettings
@@ -25,12 +25,16 @@ from meshd.vocabulary import LayerRange
 _LAST_CACHE: Final = b"cache_s"
 
 
+class StatesRefused(Exception):
+    """Raised if a model's graph moves its recurrent states in a way that meshd does not know."""
+
+
 class DeferringKv(RecurrentKv):
     """A KV cache that can postpone updating its recurrent states until draft tokens are verified (`updates.py`).
 
     A pass may request that (`Pass.undoable`) only if ``defers`` is true. The model must use supported recurrent
     operators and have an attention layer. Without one, llama.cpp demands that each pass continue exactly where the last
-    one ended.
+    one ended. Raises StatesRefused.
     """
 
     skips_layers = True
@@ -40,8 +44,13 @@ class DeferringKv(RecurrentKv):
     ) -> None:
         super().__init__(blocks, weights, settings)
         self._updates = DeferredUpdates(backend, settings.kernels)
-        are_known = [bool(state_writes(self.pool.context.record([0] * rows))) for rows in (2, 1)]
-        self.defers = all(are_known) and bool(attention_layers(settings.metadata))
+        self.defers = bool(attention_layers(settings.metadata))
+        for rows in (2, 1):
+            graph = self.pool.context.record([0] * rows)
+            if not has_known_moves(graph):
+                self.close()
+                raise StatesRefused
+            self.defers = self.defers and bool(state_writes(graph))
 
     @property
     def deferred_bytes(self) -> int:

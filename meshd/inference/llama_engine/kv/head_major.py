@@ -20,6 +20,7 @@ from typing import Final
 import numpy as np
 
 from meshd.inference.llama_engine.ggml import F16, Q8_0, VIEW_OPERATORS, Array, GgmlTensor, operator
+from meshd.inference.llama_engine.graph.known_nodes import is_known, is_known_as, require_known
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 # This is the signature of ggml's tensor copy callback. It takes the buffer, tensor, data, offset and size.
@@ -46,7 +47,7 @@ class HeadMajorCache:
     """Converts the empty KV caches of a context to the head-major layout.
 
     ``nodes`` is any graph of the context, and this object must outlive the context. A cache is converted only if flash
-    attention is its only reader.
+    attention is its only reader, and meshd knows all nodes that access it.
     """
 
     def __init__(self, nodes: Sequence[GgmlTensor]) -> None:
@@ -72,13 +73,13 @@ class HeadMajorCache:
         written = {node.view_src for node in nodes if node.op == self._writes and node.type in (F16, Q8_0)}
         views = {self._writes, *map(operator, VIEW_OPERATORS)}
         heads: dict[int, int] = {}
-        for node in (node for node in nodes if node.op not in views):
+        for node in (node for node in nodes if node.op not in views or not is_known(node)):
             for index, address in enumerate(filter(None, node.src)):
                 used = GgmlTensor.from_address(address)
                 if (cache := used.view_src or address) in written:
                     whole = GgmlTensor.from_address(cache)
                     plain = (used.data, used.ne[0] * used.ne[2], whole.ne[2]) == (whole.data, whole.ne[0], 1)
-                    attended = node.op == self._attends and index in (1, 2) and plain
+                    attended = is_known_as(node, "FLASH_ATTN_EXT") and index in (1, 2) and plain
                     heads[cache] = min(heads.get(cache, used.ne[2]), used.ne[2] if attended else 1)
         return {cache: count for cache, count in heads.items() if count > 1}
 
@@ -88,6 +89,7 @@ class HeadMajorCache:
             operands = {index: node.source(index) for index in (1, 2)}
             return node.with_sources({index: self._as_read(used) for index, used in operands.items()})
         if node.op == self._writes and (cache := self._heads.get(node.view_src)) is not None:
+            require_known(node)
             (cells, heads), given = cache.shape, node.source(0)
             width, (value, row, *_) = given.ne[0] // heads, given.nb
             split = given.reshaped((width, given.ne[1], heads, 1), (value, row, value * width, 0))

@@ -2,7 +2,7 @@
 
     PlainKv      plain.py      Every token has a cell in llama.cpp's cache.
     WindowedKv   windowed.py   Sliding-window layers keep only their window, in meshd's own cache.
-    RecurrentKv  recurrent.py  Some layers keep one recurrent state per sequence.
+    ReorderedKv  recurrent.py  Some layers keep one recurrent state per sequence, which llama.cpp moves between cells.
     DeferringKv  deferring.py  meshd computes the graph, and draft tokens leave the recurrent state unchanged.
     SwappedKv    swapped.py    llama.cpp holds one sequence at a time.
 

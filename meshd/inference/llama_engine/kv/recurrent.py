@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from meshd.inference.llama_engine.ggml import Array
+from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
 from meshd.inference.llama_engine.kv.plain import PlainKv
 from meshd.inference.llama_engine.kv.pool import Pool, PoolShape
 from meshd.inference.worker.copying_stage import Bytes
@@ -26,3 +28,12 @@ class RecurrentKv(PlainKv):
 
     def _new_pool(self, shape: PoolShape) -> Pool:
         return super()._new_pool(replace(shape, recurrent=True))
+
+
+class ReorderedKv(RecurrentKv):
+    """A KV cache whose recurrent states are reordered by llama.cpp's own graph nodes, so a pass computes every layer."""
+
+    def run(self, what: Pass, part: GraphPart, rows: Array, wanted: list[bool]) -> Array:
+        if part.passage:
+            part = replace(part, passage=replace(part.passage, blocks=self._blocks.layout.real))
+        return super().run(what, part, rows, wanted)

@@ -20,6 +20,7 @@ import numpy as np
 
 from meshd.inference.llama_engine.ggml import F16, VIEW_OPERATORS, Array, GgmlTensor, operator
 from meshd.inference.llama_engine.graph.cell_lists import I32, LIST, MASK, MASKED, mask_of, point_at
+from meshd.inference.llama_engine.graph.known_nodes import is_known, is_known_as, require_known
 from meshd.inference.llama_engine.kernels.native import lazy_zeros
 from meshd.inference.llama_engine.kv.value_types import KvType
 from meshd.inference.marks import Marks, marks_up_to, with_marks
@@ -69,9 +70,9 @@ class WindowCache:
         names = {name for node in nodes if node.op == self._writes and _block_of(name := _base(node)) in blocks}
         views, shapes = {self._writes, *map(operator, VIEW_OPERATORS)}, dict[bytes, tuple[int, int, int]]()
         masks: dict[bool, set[int]] = {False: set(), True: set()}
-        for node in (node for node in nodes if node.op not in views):
+        for node in (node for node in nodes if node.op not in views or not is_known(node)):
             used = [node.source(at) for at, source in enumerate(node.src) if source and _base(node.source(at)) in names]
-            if used and not (node.op == self._attends and len(used) == 2 and _is_plain(node, self._kv_type)):
+            if used and not (is_known_as(node, "FLASH_ATTN_EXT") and len(used) == 2 and _is_plain(node, self._kv_type)):
                 return False
             if node.op == self._attends:
                 masks[bool(used)].add(node.src[MASK])
@@ -220,6 +221,7 @@ class WindowCache:
 
     def rewrite(self, node: GgmlTensor, masks: Masks) -> GgmlTensor:
         """Return a copy of a graph node that reads or writes this cache in place of llama.cpp's."""
+        require_known(node)
         if node.op == self._attends:
             caches = {index: self._tensor(node.source(index)) for index in (1, 2)}
             return node.with_sources({**caches, MASK: masks[node.src[MASK]][1], LIST: self._list})

@@ -8,6 +8,7 @@ from functools import partial
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
+from meshd.inference.llama_engine.graph.known_nodes import is_known
 from meshd.inference.llama_engine.kv.plain import PlainKv
 from meshd.inference.llama_engine.kv.pool import Pool, PoolShape
 from meshd.inference.llama_engine.kv.window_cache import WindowCache
@@ -73,6 +74,9 @@ class WindowedKv(PlainKv):
         blocks = self._blocks.like(self._windowed)
         prunes = quirks_of(self._settings.metadata).prunes_rows
         if context.model.span != 1 or not self.cache.take_over(context.nodes, blocks, prunes=prunes):
+            return False
+        accesses = (node for graph in context.sample_graphs() for node in graph.values() if self.cache.uses(node))
+        if not all(map(is_known, accesses)):
             return False
         try:
             return bool(self._common_format.widths or self.cache.widths)

@@ -62,9 +62,8 @@ class PackedWeights(LibraryWeights):
         with disk_errors(self._folder):
             self._packed = self._pack(context.nodes)
         coverage = KernelCoverage()
-        # Some layers use different graphs for a prefill block, for a few tokens and for a single token.
-        for rows, skipped in ((context.rows, context.rows - 1), (2, 0), (1, 0)):
-            coverage |= coverage_of(self._packed, context.record([0] * rows, first_output=skipped).values())
+        for graph in context.sample_graphs():
+            coverage |= coverage_of(self._packed, graph.values())
         return coverage
 
     def rules(self, _what: Pass, /) -> list[NodeRule]:

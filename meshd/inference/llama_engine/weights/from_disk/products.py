@@ -18,6 +18,7 @@ import numpy as np
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import COMPUTE, F32, Array, CpuBackend, GgmlTensor, Graph, operator
 from meshd.inference.llama_engine.graph.cell_lists import I32
+from meshd.inference.llama_engine.graph.known_nodes import is_known_as
 from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 from meshd.inference.llama_engine.kernels.grids import grid_address
 from meshd.inference.llama_engine.kernels.native import KernelCall, Kernels, Scratch
@@ -46,13 +47,11 @@ def is_piecewise_matmul(node: GgmlTensor) -> bool:
 
     The weights may be one matrix, one per expert, or one per attention head.
     """
-    has_experts = node.op == operator("MUL_MAT_ID")
-    if not (has_experts or node.op == operator("MUL_MAT")):
+    has_experts = is_known_as(node, "MUL_MAT_ID")
+    if not (has_experts or is_known_as(node, "MUL_MAT")):
         return False
     weights, inputs = node.source(0), node.source(1)
-    is_plain = (
-        not (weights.op or weights.view_src or node.src[3]) and weights.ne[3] == 1 and inputs.type == node.type == F32
-    )
+    is_plain = not (weights.op or weights.view_src) and weights.ne[3] == 1 and inputs.type == node.type == F32
     if has_experts:
         return is_plain and inputs.ne[2:] == node.ne[2:]
     # A chunk may span several heads, and each must begin with a new group of packed rows.
