@@ -18,8 +18,9 @@ from typing import Final, TypeAlias
 import numpy as np
 
 from meshd.errors import Busy
-from meshd.inference.llama_engine.ggml import Array, GgmlTensor, operator
+from meshd.inference.llama_engine.ggml import Array, GgmlTensor
 from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
+from meshd.inference.llama_engine.graph.known_nodes import is_known_as
 from meshd.inference.llama_engine.graph.matmul import Matrix
 from meshd.inference.llama_engine.graph.passes import Pass
 from meshd.inference.llama_engine.kv.interface import SegmentKv
@@ -54,6 +55,7 @@ class Segment:
         self.weights = weights
         self.kv = kv
         self.coverage = weights.finish_loading(kv.pool.context)
+        self._padding = blocks.padding(self.model.vocabulary)
 
     @property
     def model(self) -> Model:
@@ -88,6 +90,8 @@ class Segment:
         stops = self.weights.can_stop_at(end)
         part = self.blocks.part(start, end, skips=self.kv.skips_layers, stops=stops, logits=logits, hidden=hidden)
         out = self.kv.run(what, part, rows, outputs)
+        if logits and self._padding:
+            out = np.delete(out, self._padding, axis=1)
         # Some graphs, such as CogVLM's, return logits for every row.
         return out[outputs] if logits and len(out) > sum(outputs) else out
 
@@ -96,7 +100,7 @@ class Segment:
         """Return the segment's weight matrices, grouped by the input that they multiply, in the order of their use."""
         groups: dict[int, list[Matrix]] = {}
         for node in self.kv.pool.context.nodes:
-            if node.op == operator("MUL_MAT") and (matrix := self._matrix(node)):
+            if is_known_as(node, "MUL_MAT") and (matrix := self._matrix(node)):
                 groups.setdefault(node.src[1], []).append(matrix)
         return list(groups.values())
 

@@ -39,7 +39,9 @@ DIVIDED_FORMAT: Final = 5
 EXTENDED_FORMAT: Final = 6
 # Format 7 is used if the pinned llama.cpp lacks the architecture. Earlier releases would claim layers and fail to load.
 UNPINNED_FORMAT: Final = 7
-NEWEST_FORMAT: Final = UNPINNED_FORMAT
+# Format 8 is used if the embedding table has more rows than the model has tokens, which earlier releases cannot load.
+PADDED_FORMAT: Final = 8
+NEWEST_FORMAT: Final = PADDED_FORMAT
 DIGEST_CHARS: Final = 32  # Digests are truncated to 128 bits, because node advertisements carry them.
 
 TOKENIZER_FILES: Final = (
@@ -191,6 +193,9 @@ def _digest_in(dtype: str, stored: str) -> str:
 
 def format_of(manifest: Manifest) -> int:
     """Return the lowest format number that can represent the manifest."""
+    table = manifest.tensors.get("token_embd.weight")
+    if manifest.survey and table and table.shape and table.shape[0] > manifest.spec.vocab_size:
+        return PADDED_FORMAT
     if manifest.survey and manifest.survey.needs_llama:
         return UNPINNED_FORMAT
     division = manifest.survey.division if manifest.survey else None
@@ -254,7 +259,7 @@ def parse_manifest_untrusted(text: bytes) -> Manifest:
         division = survey.division
         if division and not (division.fits(count) and division.width == manifest.spec.hidden_size):
             raise ModelRefused(f"{MANIFEST_FILE} is damaged: its division is not one of this model")
-        if survey.needs_llama:
+        if document["format"] >= UNPINNED_FORMAT:
             manifest = replace(manifest, divided=survey.is_divided_form)
     if manifest.divided and not (survey and survey.division):
         raise ModelRefused(f"{MANIFEST_FILE} is damaged: it lacks its division")

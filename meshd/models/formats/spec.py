@@ -40,6 +40,7 @@ from meshd.models.gguf.architectures import (
     facts_of,
     row_width,
     state_bytes,
+    vocab_size_of,
     window_of,
 )
 from meshd.models.sizes.kv_budget import RecurrentSpec, WindowedSpec
@@ -292,6 +293,8 @@ def read_spec(folder: ModelFolder, name: str, digest: str, survey: Survey | None
     if table is not None and len(table.shape) != 2:
         raise ModelRefused(f"{table.file}: {table.name!r} has shape {list(table.shape)}, a matrix is expected")
     vocab = table.shape[0] if table is not None else _number(text, ("vocab_size",))
+    if facts is not None:
+        vocab = vocab_size_of(facts.values, vocab)
     embed = _bytes(folder, anatomy.first)
     tail = _bytes(folder, tuple(name for name in anatomy.last if name != anatomy.table or not anatomy.tied))
     known = [_bytes(folder, layer) for layer in anatomy.layers]

@@ -100,8 +100,10 @@ QUIRKS: Final[Mapping[str, Quirks]] = {
     "plamo2": Quirks(mixes_states=True),
     "minimax-01": Quirks(single_rows=True),
     "minimax-m3": Quirks(inexact=True),
-    "grok": Quirks(inexact=True, no_flash_attention=True),
+    **dict.fromkeys(("grok", "inkling2", "inkling2_loop"), Quirks(inexact=True, no_flash_attention=True)),
 }
+UNPADDED_VOCAB_KEY: Final = "vocab_size_unpadded"
+"""A model with this key has fewer tokens than its embedding table and output head have rows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -341,6 +343,17 @@ def _cached_heads(metadata: Metadata, layers: Iterable[int]) -> list[tuple[int, 
         )
         for layer in layers
     ]
+
+
+def vocab_size_of(metadata: Metadata, table_rows: int) -> int:
+    """Return the number of tokens of a model whose embedding table has ``table_rows``, without any declared padding.
+
+    Raises ModelRefused.
+    """
+    size = metadata.get(f"{metadata['general.architecture']}.{UNPADDED_VOCAB_KEY}", table_rows)
+    if type(size) is not int or not 0 < size <= table_rows:
+        raise ModelRefused(f"a vocabulary of {size!r} tokens does not fit an embedding table of {table_rows} rows")
+    return size
 
 
 def why_no_q8(metadata: Metadata) -> str:

@@ -25,7 +25,13 @@ from meshd.errors import ModelRefused
 from meshd.models.dtypes import GGUF
 from meshd.models.formats.checkpoint import write_index
 from meshd.models.formats.spec import group_tensors
-from meshd.models.gguf.architectures import ARCHITECTURES, SECTION, layer_count, listed
+from meshd.models.gguf.architectures import (
+    ARCHITECTURES,
+    SECTION,
+    layer_count,
+    listed,
+    vocab_size_of,
+)
 from meshd.models.gguf.convert import write_small_files
 from meshd.models.gguf.embedder import EMBEDDER_SECTION, EmbedderSpec, is_embedder, read_embedder
 from meshd.models.gguf.reader import Gguf, GgufTensor
@@ -137,7 +143,7 @@ def _config(model: Gguf, layers: int, placed: Mapping[str, GgufTensor]) -> dict[
         "model_type": name,
         "num_hidden_layers": layers,
         "hidden_size": table.shape[1],
-        "vocab_size": table.shape[0],
+        "vocab_size": vocab_size_of(metadata, table.shape[0]),
         "num_attention_heads": heads,
         "num_key_value_heads": metadata.get(f"{name}.attention.head_count_kv") or heads,
         "max_position_embeddings": metadata.get(f"{name}.context_length"),

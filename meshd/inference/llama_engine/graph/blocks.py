@@ -9,7 +9,14 @@ from collections.abc import Iterable
 
 from meshd.inference.llama_engine.graph.passage import RangePortFinder
 from meshd.inference.llama_engine.graph.passes import LOGITS, GraphPart
-from meshd.models.gguf.architectures import Metadata, architecture_of, layer_count, layout_of, survey_of
+from meshd.models.gguf.architectures import (
+    Metadata,
+    architecture_of,
+    layer_count,
+    layout_of,
+    survey_of,
+    vocab_size_of,
+)
 from meshd.vocabulary import LayerRange
 
 
@@ -25,6 +32,7 @@ class SegmentBlocks:
         self.layout = layout_of(metadata, layers)
         self.ends_model = layers.end == layer_count(metadata)
         self.reads_ids = False  # If true, the segment reads token ids from the last column of its input rows.
+        self._metadata = metadata
         self._rules = architecture_of(metadata)
         self._first = self._rules.embedding if layers.start else self._rules.lookup or self._rules.embedding
         self._port_finder: RangePortFinder | None = None
@@ -37,6 +45,10 @@ class SegmentBlocks:
         """Map llama.cpp's block number to the index within ``layers``, for each of those layers that this segment holds."""
         numbers = enumerate(self.layout.real, self.layers.start)
         return {block: layer - layers.start for layer, block in numbers if layer in layers}
+
+    def padding(self, table_rows: int) -> range:
+        """Return the logits that belong to no token, if the segment's output head has ``table_rows``."""
+        return range(vocab_size_of(self._metadata, table_rows), table_rows) if self.ends_model else range(0)
 
     def like(self, layers: Iterable[int]) -> list[int]:
         """Return llama.cpp's numbers for the blocks that hold any of ``layers``, or that are placeholders for them."""

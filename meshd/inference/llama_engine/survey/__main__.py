@@ -143,7 +143,7 @@ class _Surveyor:
     def _uncut(self, whole: GraphTrace) -> Survey:
         width = self._config["hidden_size"]
         last_output = f"{whole.layer_output(self._count, width)}-{self._count - 1}"
-        last = whole.head_input(width, self._config["vocab_size"], last_output)
+        last = whole.head_input(width, self._holes["token_embd.weight"].shape[0], last_output)
         uncut = replace(whole.memory(self._count), lookup=whole.lookup(width), output=last)
         if self._own_caches:
             uncut = self._with_own_caches(uncut)

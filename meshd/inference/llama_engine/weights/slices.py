@@ -28,6 +28,7 @@ from meshd.models.formats.manifest import read_facts, read_manifest
 from meshd.models.formats.sidecars import DRAFT_HEAD
 from meshd.models.formats.spec import open_folder, tensors_of
 from meshd.models.gguf.architectures import (
+    UNPADDED_VOCAB_KEY,
     BlockLayout,
     GgufFacts,
     architecture_of,
@@ -216,9 +217,13 @@ def _metadata(facts: GgufFacts, layout: BlockLayout, parts: Iterable[Part]) -> d
 
 
 def without_tokenizer(architecture: str, parts: Iterable[Part]) -> dict[str, tuple[str, Any]]:
-    """Return the GGUF metadata that makes llama.cpp accept token ids without loading a vocabulary."""
-    vocabulary = next(part.shape[0] for part in parts if part.name == "token_embd.weight")
-    return {"tokenizer.ggml.model": ("STRING", "no_vocab"), f"{architecture}.vocab_size": ("UINT32", vocabulary)}
+    """Return the GGUF metadata that makes llama.cpp accept token ids without loading a vocabulary.
+
+    llama.cpp then has a token for every row of the embedding table, so `Segment.run` removes the logits of any padding.
+    """
+    rows = next(part.shape[0] for part in parts if part.name == "token_embd.weight")
+    sizes = {f"{architecture}.{key}": ("UINT32", rows) for key in ("vocab_size", UNPADDED_VOCAB_KEY)}
+    return {"tokenizer.ggml.model": ("STRING", "no_vocab"), **sizes}
 
 
 def _without_table(outer: Mapping[str, Part]) -> dict[str, Part]:
