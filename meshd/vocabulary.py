@@ -43,8 +43,9 @@ Q8: Final = "q8"
 KV_TYPES: Final = (F16, Q8)
 """The KV cache types: the engine's default, or llama.cpp's Q8_0 quantisation."""
 
-HTTP_PORT: Final = 8090  # By default, clients connect to `HTTP_PORT` and other nodes to `MESH_PORT`.
 DEFAULT_SESSIONS: Final = 64  # A model runs this many requests at a time, unless --max-sessions is set.
+
+HTTP_PORT: Final = 8090  # By default, clients connect to `HTTP_PORT` and other nodes to `MESH_PORT`.
 MESH_PORT: Final = 8091
 HTTPS_HEADER: Final = "X-Mesh-Https"  # A node sets this header on plain HTTP responses to a client that must use HTTPS.
 AUTHORITY_PATH: Final = "/ca.crt"  # A node with --tls auto serves the room's CA certificate at this path.

@@ -302,12 +302,14 @@ class Connection:
         slots: Budget,
         *,
         place: Callable[[Connection], Awaitable[bool]] | None,
+        pace: Callable[[], Awaitable[None]],
         tls: TlsAcceptor | None = None,
         is_only_address: bool = False,
     ) -> None:
         """Wrap an accepted stream.
 
         ``place`` is given if all regular slots are taken, and is called to acquire one when a request arrives.
+        ``pace`` is awaited before a POST request is handled.
         ``is_only_address`` means that the server is not bound to a wildcard address, so local clients cannot use
         loopback.
         """
@@ -320,6 +322,7 @@ class Connection:
         self._bodies, self._slots = bodies, slots
         self._for_owner = False  # This is true while the connection serves the room's owner.
         self._place = place
+        self._pace = pace
         self.crowded = place is not None
         self._h11 = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.head_bytes)
         self._client, self._local, self._user = _ends(stream)
@@ -429,6 +432,8 @@ class Connection:
             event = await self._read_head()
             if event is None:
                 return False
+            if event.method == b"POST":
+                await self._pace()
             await self._answer(event, out)
         except MeshdError as error:
             await self._refuse(out, error)

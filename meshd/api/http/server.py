@@ -11,15 +11,14 @@ from __future__ import annotations
 
 import errno
 import logging
-import socket
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
 import trio
 
 from meshd.api.http.budget import Budget
+from meshd.api.http.bursts import BatchListener, StartPacer
 from meshd.api.http.connection import ERROR_WRITE_S, Application, Connection, HttpLimits
 from meshd.errors import LocalError
 from meshd.vocabulary import Endpoint
@@ -68,41 +67,6 @@ async def _bind(endpoint: Endpoint, flag: str) -> list[trio.SocketListener]:
         number = cause.errno if isinstance(cause, OSError) else None
         why = _BIND_ERROR_MESSAGES.get(number or 0, str(cause))
         raise LocalError(f"cannot listen on {endpoint} ({flag}): {why}") from error
-
-
-class _BatchListener(trio.abc.Listener[trio.SocketStream]):
-    """Accepts up to ``batch()`` pending connections in one turn of the event loop.
-
-    trio accepts one per turn. On a busy node, a health check would then wait behind a whole burst in the backlog.
-    """
-
-    def __init__(self, listener: trio.SocketListener, batch: Callable[[], int]) -> None:
-        self._listener = listener
-        self._batch = batch
-        self._left = 0
-
-    async def accept(self) -> trio.SocketStream:
-        if self._left > 0:
-            self._left -= 1
-            with suppress(OSError):  # Usually the backlog is empty. trio handles any other error below.
-                return self._accept_pending()
-        stream = await self._listener.accept()
-        self._left = self._batch() - 1
-        return stream
-
-    def _accept_pending(self) -> trio.SocketStream:
-        own = self._listener.socket
-        if own.fileno() < 0:
-            raise OSError(errno.EBADF, "the server has shut down")
-        borrowed = socket.socket(own.family, own.type, own.proto, own.fileno())
-        try:
-            borrowed.setblocking(False)
-            return trio.SocketStream(trio.socket.from_stdlib_socket(borrowed.accept()[0]))
-        finally:
-            borrowed.detach()
-
-    async def aclose(self) -> None:
-        await self._listener.aclose()
 
 
 class _Slots:
@@ -163,6 +127,7 @@ class HttpServer:
         self._slots = Budget(self._limits.connections, "connections")
         self._connections: set[Connection] = set()
         self._regular, self._reserve = _Slots(self._limits.connections), _Slots(self._limits.reserve)
+        self._pacer = StartPacer()
         self._placing = trio.Lock()
         self._accepting = trio.CancelScope()
         self._everything = trio.CancelScope()
@@ -188,7 +153,7 @@ class HttpServer:
 
         Return after `shutdown` is called, once all connections have closed or the grace period has ended.
         """
-        listeners = [_BatchListener(listener, self._accept_batch) for listener in self._listeners]
+        listeners = [BatchListener(listener, self._accept_batch) for listener in self._listeners]
         try:
             with self._everything:
                 async with trio.open_nursery() as nursery:
@@ -216,8 +181,10 @@ class HttpServer:
         for connection in self._connections:
             connection.finish(end_by)
 
-    def _accept_batch(self) -> int:
+    async def _accept_batch(self) -> int:
         """Return how many connections to accept at once. The free slots must hold the batches of several turns."""
+        if self._reserve.taken:  # Requests that are about to get a 429 will free their slots.
+            await self._pacer.wait()
         free = self._limits.connections - len(self._regular.taken)
         return min(self._limits.reserve, (free + self._limits.reserve) // 4)
 
@@ -248,6 +215,7 @@ class HttpServer:
             self._bodies,
             self._slots,
             place=place,
+            pace=self._pacer.wait,
             tls=self._tls,
             is_only_address=self._is_only_address,
         )

@@ -347,17 +347,16 @@ def test_beyond_the_reserve_connections_are_closed() -> None:
     run(test, replace(SMALL, connections=1, reserve=1))
 
 
-def test_a_backlog_is_accepted_in_few_turns_of_the_event_loop() -> None:
+def test_a_health_check_overtakes_a_burst() -> None:
     async def test(server: HttpServer, app: Echo) -> None:
-        address = server.endpoints[0]
+        address, plan, order = server.endpoints[0], app.plan, []
+        app.plan = lambda head, authority: order.append(head.path) or plan(head, authority)
         with ExitStack() as clients:
-            for _ in range(60):
-                clients.enter_context(socket.create_connection((address.host, address.port)))
-            counts = set()
-            while server.connections < 60:
-                counts.add(server.connections)
+            for request in [post("/wait", b"")] * 100 + [get("/healthz")]:
+                clients.enter_context(socket.create_connection((address.host, address.port))).sendall(request)
+            while len(order) < 101:
                 await trio.sleep(0)
-            assert len(counts) < 10
+        assert order.index("/healthz") < 30
 
     run(test)
 
