@@ -501,6 +501,7 @@ class EngineHealth:
     placement: tuple[DeviceShare, ...] = ()
     gpu_warning: str = ""
     resizes: tuple[PoolResize, ...] = ()  # Only the most recent resizes are listed.
+    frozen: bool = False  # Calls are waiting, but the worker neither sends heartbeats nor uses the CPU.
 
 
 Settle = Callable[[Ran | MeshdError], None]

@@ -42,6 +42,7 @@ class Child:
         self._process = process
         self._log = log
         self._last: deque[str] = deque(maxlen=_KEPT_LINES)
+        self._killed_because = ""
 
     @classmethod
     async def start(
@@ -69,10 +70,12 @@ class Child:
         code = self._process.returncode
         if code is None:
             return ""
+        output = f": {self._last[-1]}" if self._last else ""
+        if self._killed_because:
+            return f"stopped by meshd, because {self._killed_because}{output}"
         if code < 0:
             name = signal.strsignal(-code) or f"signal {-code}"
             hint = " (out of memory?)" if code == -_SIGKILL else ""
-            output = f": {self._last[-1]}" if self._last else ""
             return f"ended by a signal: {name}{hint}{output}"
         return self._last[-1] if self._last else f"ended with status {code}"
 
@@ -108,9 +111,10 @@ class Child:
         if waiting.cancelled_caught:
             raise trio.TooSlowError
 
-    def kill(self) -> None:
-        """Kill the child now. Never waits."""
+    def kill(self, because: str = "") -> None:
+        """Kill the child now, without waiting. If given, ``because`` replaces the signal in `reason`."""
         if self._process.returncode is None:
+            self._killed_because = self._killed_because or because
             self._process.kill()
 
     async def aclose(self, deadline_s: float = KILL_AFTER_S) -> None:

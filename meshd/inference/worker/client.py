@@ -48,7 +48,7 @@ from meshd.inference.marks import Marks
 from meshd.inference.misses import Reuse
 from meshd.inference.pooling import PoolInputs
 from meshd.inference.worker.calls import framing, messages
-from meshd.inference.worker.calls.rpc import Answer, WorkerCaller, WorkerRpc
+from meshd.inference.worker.calls.rpc import HEARTBEAT_TIMEOUT_S, Answer, WorkerCaller, WorkerRpc
 from meshd.links.codec import Packed
 from meshd.links.interface import Message
 from meshd.models.dtypes import WIRE_BYTES
@@ -537,7 +537,7 @@ async def _serve(link: WorkerRpc, child: Child) -> None:
         await link.run()
         with trio.move_on_after(_EXIT_GRACE_S):
             await child.gone.wait()
-        child.kill()
+        child.kill(f"it sent no heartbeat for {HEARTBEAT_TIMEOUT_S} s" if link.has_timed_out else "")
         await child.gone.wait()
     finally:
         link.fail_all()

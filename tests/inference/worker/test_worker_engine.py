@@ -158,8 +158,10 @@ def test_a_stopped_worker_is_given_up_and_bounds_what_waits_for_it(monkeypatch: 
             for _ in range(8):
                 engine.submit(run_of("a", bytes(MB)), told.append)
             assert [type(what) for what in told] == [Busy] * 3
+            while not engine.health().frozen:
+                await trio.sleep(0.05)
             monkeypatch.setattr(rpc, "HEARTBEAT_TIMEOUT_S", 1)
-            await engine.closed()
+            assert (await engine.closed()).startswith("stopped by meshd, because it sent no heartbeat")
             await trio.testing.wait_all_tasks_blocked()
             assert [type(what) for what in told[3:]] == [EngineFailed] * 5
 

@@ -15,6 +15,7 @@ import itertools
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
 import trio
@@ -34,6 +35,8 @@ from meshd.ticks import tick
 
 # A worker that sends no heartbeat for this long is stopped. Heavy load can delay heartbeats briefly.
 HEARTBEAT_TIMEOUT_S: Final = 30
+# A worker counts as frozen if it has work, but is silent and uses no CPU time for this long.
+FROZEN_AFTER_S: Final = 2
 # At most this many calls to a worker may be in flight.
 MAX_CALLS: Final = 512
 # New calls raise Busy while this much data is waiting to be written to the worker.
@@ -95,6 +98,7 @@ class WorkerRpc(WorkerCaller):
         self._used_s = used_s
         self.health = EngineHealth()
         self.last_heard = trio.current_time()
+        self.has_timed_out = False  # This is True if the link was closed for lack of heartbeats.
         self._transport = SocketTransport(stream)
         self._numbers = itertools.count(1)
         self._calls: dict[int, Answer] = {}
@@ -183,19 +187,24 @@ class WorkerRpc(WorkerCaller):
                 await self._full.park()
 
     async def _watch(self, link: trio.CancelScope) -> None:
-        """Close the link if the worker stops sending heartbeats.
+        """Report a worker that stops sending heartbeats as frozen, and later close the link.
 
         The timeout counts loop iterations instead of clock time, so that suspending the device does not trigger it.
         """
         while True:
             heard = self.last_heard
             limit = None
+            used_s: list[float] = []
             for turn in itertools.count(1):
                 await tick(1)
                 if self.last_heard != heard:
                     break
                 # Reading the worker's CPU time is expensive, so that begins only once a heartbeat is overdue.
+                if self._calls:
+                    used_s = [*used_s[-FROZEN_AFTER_S:], self._used_s()]
+                    self.health = replace(self.health, frozen=used_s.count(used_s[0]) > FROZEN_AFTER_S)
                 if turn > min(framing.IDLE_HEARTBEAT_S, HEARTBEAT_TIMEOUT_S):
                     limit = limit or WorkLimit(HEARTBEAT_TIMEOUT_S - turn, self._used_s, turn)
                     if limit.is_over(turn):
+                        self.has_timed_out = True
                         link.cancel()
