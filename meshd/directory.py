@@ -25,6 +25,7 @@ from meshd.vocabulary import (
     Health,
     Hop,
     LayerRange,
+    Loading,
     NodeId,
     NodeStatus,
     Offer,
@@ -300,6 +301,11 @@ class Directory:
         """Return a `Member` for each routable on-disk layer range (spare) of the model ``digest``, in a stable order."""
         members = (member for _, member in sorted(self.members.items()) if member.advert.offer.digest == digest)
         return [spare for member in members for spare in member.spares if spare.routable]
+
+    def loads(self, digest: str) -> dict[NodeId, Loading]:
+        """Return what each available member is loading of the model ``digest``."""
+        offers = ((node, member.advert.offer) for node, member in self.members.items() if member.is_available)
+        return {node: offer.loading for node, offer in offers if offer.digest == digest and offer.loading}
 
     def stage(self, hop: Hop) -> Member | None:
         """Return the member that runs ``hop``. For a hop that runs from disk, return the matching `Member.spares` entry."""

@@ -264,12 +264,16 @@ class NodeStatus(StrEnum):
     DRAINING = "draining"
 
 
+# In this phase, a load waits for another model's running responses, which need the memory that it will take.
+LOAD_WAITING: Final = "waiting"
+
+
 @dataclass(frozen=True, slots=True)
 class Loading:
     """A layer range that a node is loading, with its progress. It is shown to users, but never routed to."""
 
     layers: LayerRange
-    stage: str  # The phase is "claimed", "fetching", "loading" or "proving".
+    stage: str  # The phase is "claimed", "fetching", "waiting", "loading" or "proving".
     progress: float  # Progress runs from 0 to 1.
 
 
@@ -423,6 +427,8 @@ class Offer:
     private: bool = False
     # This is the longest session that fits in the KV cache. It is 0 for older releases, which do not report it.
     kv_tokens: int = 0
+    # During a temporary shortage of memory, the node still announces this context length (`chain/context.py`).
+    held_context: int = 0
     # The KV cache holds this many tokens across all requests. The field is set only if the node can run any subrange of
     # its layers as a pipeline stage.
     split_tokens: int = 0

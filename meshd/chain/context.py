@@ -2,19 +2,24 @@
 
 This is the number of tokens that the best route can hold while it serves no other request. Clients discard their
 history when a prompt is too long, so a temporary shortage must not shorten the context. The length is therefore kept
-for `CONTEXT_HOLD_S` after a node of that route disappears. This module does no I/O, and times are monotonic seconds.
+for `CONTEXT_HOLD_S` while a node of that route is gone or lends its memory to a spare, and during a reload. This module
+does no I/O, and times are monotonic seconds.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from meshd.chain.routing.offline_holders import describe_gone, gone_holders, remedy
 from meshd.directory import Directory, Member
 from meshd.models.dtypes import GGUF
 from meshd.models.sizes.kv_budget import kv_bytes_for, kv_type_of, tokens_held, with_kv_type
 from meshd.planning.node_memory import legacy_context_limit
+from meshd.reconnect import RECONNECT_TIMEOUT_S
 from meshd.status import coverage
 from meshd.vocabulary import Q8, LayerRange, ModelSpec, NodeId
 
@@ -53,7 +58,15 @@ def context_with_q8(directory: Directory, spec: ModelSpec) -> int:
 
 def advertised_context(directory: Directory, digest: str, num_layers: int) -> int:
     """Return the best route's context length for a model that this node does not serve, or 0 if none is advertised."""
-    return _widest(directory.focused(digest), digest, num_layers, lambda member, _: member.advert.offer.kv_tokens)[0]
+    directory = directory.focused(digest)
+    tokens = _widest(directory, digest, num_layers, lambda member, _: member.advert.offer.kv_tokens)[0]
+    return max(tokens, _held_by_peers(directory, digest))
+
+
+def _held_by_peers(directory: Directory, digest: str) -> int:
+    """Return the length that peers remember from before a shortage, which a node that has just started cannot know."""
+    offers = (peer.advert.offer for peer in directory.peers if peer.is_alive)
+    return max((offer.held_context for offer in offers if offer.digest == digest), default=0)
 
 
 def _widest(
@@ -82,6 +95,13 @@ def _widest(
     return 0, frozenset()
 
 
+def _is_in_memory(directory: Directory, spec: ModelSpec) -> bool:
+    offers = (member.advert.offer for member in directory.members.values() if _present(member))
+    return not coverage.missing(
+        (each.layers for each in offers if each.digest == spec.digest and each.layers), spec.whole
+    )
+
+
 def _present(member: Member) -> bool:
     return member.accepts_work and member.admitted is not False
 
@@ -97,8 +117,16 @@ def _tokens_at(member: Member, layers: LayerRange, spec: ModelSpec) -> int:
     return legacy_context_limit(spec, layers, advert.capability.capacity_mb, len(advert.offers))
 
 
+@dataclass(frozen=True, slots=True)
+class KvShortage:
+    """The reason why no route holds a request now. If it ``is_passing``, the memory is expected back."""
+
+    why: str
+    is_passing: bool
+
+
 class AnnouncedContext:
-    """The context length that a node announces for a model, held steady while a node is briefly gone or reloading.
+    """The context length that a node announces for a model, held steady during a temporary shortage of memory.
 
     ``planned`` returns the tokens that the model's next placement would hold, or 0 if that is not known.
     """
@@ -107,7 +135,13 @@ class AnnouncedContext:
         self._planned = planned
         self._tokens = 0
         self._nodes: frozenset[NodeId] = frozenset()
-        self._short_since: float | None = None
+        self._other_models: set[tuple[NodeId, str]] = set()  # These were loaded on the route's nodes at that length.
+        self._short_since = math.inf
+        self.held = 0  # This is the length while it exceeds what any route supports, and otherwise 0.
+
+    @property
+    def held_until(self) -> float:
+        return self._short_since + CONTEXT_HOLD_S if self.held else math.inf
 
     def follow(self, directory: Directory, spec: ModelSpec, now: float) -> bool:
         """Update the context length from the room's best route.
@@ -115,20 +149,64 @@ class AnnouncedContext:
         Returns False if there is no route to go by, because the model is idle or was never loaded.
         """
         tokens, nodes = best_route(directory, spec)
-        members = [directory.get(node) for node in self._nodes]
-        gone = any(not (member and _present(member)) for member in members)
-        reloading = tokens and any(member and member.advert.offer.layers is None for member in members)
-        if tokens < self._tokens and (gone or reloading):
-            self._short_since = now if self._short_since is None else self._short_since
+        # A node whose spare has just been woken still advertises the length that it had before.
+        is_on_spares = bool(tokens) and self._is_broken(directory) and not _is_in_memory(directory, spec)
+        if is_on_spares or (tokens < self._tokens and self._may_recover(directory, has_route=bool(tokens))):
+            is_reloading = not self._gone(directory) and directory.loads(spec.digest)
+            self._short_since = now if is_reloading else min(self._short_since, now)
             if now < self._short_since + CONTEXT_HOLD_S:
+                self.held = self._tokens
                 return True
         else:
-            self._short_since = None
+            self._short_since = math.inf
+        self.held = 0
         if tokens:
-            self._tokens, self._nodes, self._short_since = tokens, nodes, None
+            self._tokens, self._nodes, self._short_since = tokens, nodes, math.inf
+            self._other_models = self._other_models_in(directory, or_loading=False)
         return bool(tokens)
 
     def tokens(self, directory: Directory, spec: ModelSpec, now: float) -> int:
         """Return the context length, in tokens, that this node reports to clients and enforces on their requests."""
         known = self._tokens if self.follow(directory, spec, now) else self._planned() or self._tokens
-        return min(known or spec.context, spec.context)
+        return min(max(known, _held_by_peers(directory, spec.digest)) or spec.context, spec.context)
+
+    def shortage(self, directory: Directory, spec: ModelSpec, needed: int, now: float) -> KvShortage | None:
+        """Return why no route holds a request of ``needed`` tokens, or None if one should."""
+        tokens, nodes = best_route(directory, spec)
+        if needed <= tokens:
+            silent = sorted(directory.label(node) for node in nodes if directory.members[node].is_unresponsive)
+            return KvShortage(f"{silent[0]} does not respond", is_passing=True) if silent else None
+        was_announced = needed <= self.tokens(directory, spec, now)
+        absent = [each for each in map(directory.get, self._nodes) if not (each and each.is_present)]
+        is_recent = now < self._short_since + RECONNECT_TIMEOUT_S
+        may_return = all(each and each.may_return and is_recent for each in absent)
+        gone = gone_holders(directory, spec.digest, [spec.whole])
+        left = f"hold only {tokens} tokens" if tokens else "have no memory for it"
+        cause = f"{describe_gone(gone, addresses=False)}: {remedy(gone)}" if gone else "others may return"
+        is_passing = was_announced and (may_return or bool(directory.loads(spec.digest)))
+        return KvShortage(f"the nodes that are left {left}; {cause}", is_passing)
+
+    def _gone(self, directory: Directory) -> bool:
+        return not all(member and _present(member) for member in map(directory.get, self._nodes))
+
+    def _is_broken(self, directory: Directory) -> bool:
+        return self._gone(directory) or not all(directory.members[node].advert.offer.layers for node in self._nodes)
+
+    def _may_recover(self, directory: Directory, *, has_route: bool) -> bool:
+        """Return whether the route that supported the announced length may have lost its memory only temporarily."""
+        if not has_route:
+            return self._gone(directory)
+        if self._is_broken(directory):
+            return True
+        offers = [directory.members[node].advert.offer for node in self._nodes]
+        has_new_model = bool(self._other_models_in(directory, or_loading=True) - self._other_models)
+        return any(offer.spares or offer.loading for offer in offers) and not has_new_model
+
+    def _other_models_in(self, directory: Directory, *, or_loading: bool) -> set[tuple[NodeId, str]]:
+        """Return the nodes of the route and the digests of their other models in memory."""
+        return {
+            (advert.node_id, offer.digest)
+            for advert in (directory.members[node].advert for node in self._nodes)
+            for offer in advert.offers
+            if offer.digest != advert.offer.digest and (offer.layers or (or_loading and offer.loading))
+        }

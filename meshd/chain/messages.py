@@ -100,6 +100,8 @@ class Plan(Struct, frozen=True, dict=True):
     queues: bool = False
     answers: Answers = ()
     spans: Spans = ()  # These are the token ranges of the prompt's images.
+    # The prompt and the response have at most this many tokens. It is 0 after an older release.
+    max_length: Count = 0
 
     @cached_property
     def onward(self) -> Plan:
@@ -112,7 +114,7 @@ class Plan(Struct, frozen=True, dict=True):
         fields = {
             name: value
             for name, value in structs.asdict(self).items()
-            if value or name not in ("rank", "queues", "answers", "spans")
+            if value or name not in ("rank", "queues", "answers", "spans", "max_length")
         }
         # Send the penalty window as a separate field, because the first release of meshd accepts only nine sampling
         # parameters.
@@ -435,11 +437,11 @@ class Progress(_OfAttempt, frozen=True):
     """A hop's reply to `Ask`, reporting that it holds ``have`` positions.
 
     ``tick`` changes whenever its engine computes for any session, and is 0 if unknown. ``backlog`` counts other
-    sessions' prefill tokens on that node.
+    sessions' prefill tokens on that node. ``frozen`` is `EngineHealth.frozen` of the hop's in-memory engine.
     """
 
     KIND = "chain.progress"
-    SPARSE = ("tick", "backlog")
+    SPARSE = ("tick", "backlog", "frozen")
 
     seq: Count
     layers: LayerRange
@@ -447,6 +449,7 @@ class Progress(_OfAttempt, frozen=True):
     have: Position
     tick: Count = 0
     backlog: Count = 0
+    frozen: bool = False
 
 
 class End(_OfAttempt, frozen=True):

@@ -17,7 +17,7 @@ from typing import Final, Protocol
 from meshd.chain.messages import MAX_HOPS, LossReason
 from meshd.directory import Member, allowance_s
 from meshd.inference.engine import is_repeatable
-from meshd.vocabulary import Hop, LayerRange, NodeId, Route
+from meshd.vocabulary import Hop, LayerRange, Loading, NodeId, Route
 
 
 class Replicas(Protocol):
@@ -37,6 +37,10 @@ class Replicas(Protocol):
 
     def pending(self, layers: LayerRange) -> bool:
         """Return whether a live node holds some of ``layers`` and is about to be verified."""
+        ...
+
+    def loads(self) -> dict[NodeId, Loading]:
+        """Return what each available node is loading of the model."""
         ...
 
     def arith(self, hop: Hop) -> str: ...
@@ -364,7 +368,8 @@ class HopLiveness:
 # 2. Any node that is not bad right now, ignoring penalties.
 # 3. If another hop reported the loss, a replacement for that hop, once: only their link may be broken.
 # 4. The lost node itself, after a broken link or a refusal: it may have restarted.
-# 5. Spares, unless a replica is only full. No hedge takes one: it is slower than any replica, and would be woken in vain.
+# 5. Spares, unless a replica is only full. A hedge takes one only for a frozen engine: a spare is slower than any
+#    replica, and would otherwise be woken in vain.
 
 REPLICATION_WAIT_S: Final = 7.0
 """A request keeps running from disk for this long, if necessary, while its KV cache is sent to an in-memory replica.
@@ -385,6 +390,7 @@ class ReplacementPolicy:
         self._replicas = replicas
         self._failures = NodeFailures(replicas.stamp)
         self._tried: set[NodeId] = set()
+        self._frozen: set[NodeId] = set()  # The engines of these nodes were frozen during the current token.
         self._bypassed = False
         # Since this time, in-memory replicas have been available for the layers that run from disk.
         self._memory_since: float | None = None
@@ -399,6 +405,12 @@ class ReplacementPolicy:
         if why is not LossReason.FULL:
             self._replicas.penalise(node, reporter=reporter, now=now)
 
+    def frozen(self, node: NodeId) -> bool:
+        """Record that the engine of ``node`` is frozen, and return whether that is news."""
+        is_news = node not in self._frozen
+        self._frozen.add(node)
+        return is_news
+
     def record_success(self, nodes: Iterable[NodeId]) -> None:
         """Clear the failures of ``nodes``, which produced a token or a chunk of the prefill."""
         self._failures.progressed(nodes)
@@ -412,6 +424,7 @@ class ReplacementPolicy:
     def next_token(self) -> None:
         """Forget which nodes were tried for the previous token."""
         self._tried.clear()
+        self._frozen.clear()
         self._bypassed = False
 
     def allow_retry_of_full(self) -> None:
@@ -457,7 +470,9 @@ class ReplacementPolicy:
         lost = [hop for hop in at_bad if hop.node_id in unrecoverable or not self._replicas.has_spare(hop)] or at_bad
         return reroute(route, lost, reason=reason, replicas=self._replicas, tiers=[unrecoverable], now=now, spares=True)
 
-    def beside(self, route: Route, slow: Set[NodeId], reason: str, now: float) -> Rerouted | None:
+    def beside(
+        self, route: Route, slow: Set[NodeId], reason: str, now: float, *, spares: bool = False
+    ) -> Rerouted | None:
         """Return a route to run in parallel that avoids the ``slow`` nodes, or None.
 
         The slow nodes are not tried again for this token. The route may use nodes that were reported unreachable, since
@@ -467,8 +482,10 @@ class ReplacementPolicy:
         for node in slow:
             self._failures.add(node, None, now)
         tiers = [self._tried | self._failures.avoid(now), self._tried | self._failures.full()]
-        replaceable = {node for node in slow if not self._reroute(route, {node}, reason, tiers, now).missing}
-        found = self._reroute(route, replaceable, reason, tiers, now) if replaceable else None
+        replaceable = {
+            node for node in slow if not self._reroute(route, {node}, reason, tiers, now, spares=spares).missing
+        }
+        found = self._reroute(route, replaceable, reason, tiers, now, spares=spares) if replaceable else None
         return None if found is None or found.missing else found
 
     def before(self, route: Route, draining: Set[NodeId], now: float) -> Rerouted | None:

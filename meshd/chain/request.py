@@ -53,6 +53,8 @@ class GenerationRequest:
     # For a coding agent started by ``meshd launch``, this is the token count of its system prompt, whose KV state is
     # cached on disk.
     instructions: int = 0
+    # This context length was announced when the request arrived, and applies to all of it. 0 means the present one.
+    context: int = 0
 
     @property
     def guided(self) -> bool:

@@ -265,9 +265,10 @@ class StepBuilder:
             return "stop"
         return "" if self.left > 0 else "length"
 
-    def shorten(self, context: int) -> None:
-        """Cap the response so that it fits in ``context`` tokens with the prompt, which may finish it immediately."""
-        self._max_tokens = min(self._max_tokens, max(context, len(self.ids)) - self.prompt_len)
+    @property
+    def reserved(self) -> int:
+        """The number of KV cache tokens that the next step reserves."""
+        return self._reserve(len(self.ids))
 
     def open(self, attempt: int, hop: Hop, *, with_answer: bool) -> Open:
         """Build the message that asks ``hop`` how much it has cached of the prompt and any resumed response."""
@@ -447,6 +448,7 @@ class StepBuilder:
                 sampling=self._sampling,
                 rank=self._rank,
                 queues=self.queues,
+                max_length=self.prompt_len + self._max_tokens,
                 answers=self.answers,
                 spans=self.spans,
             )

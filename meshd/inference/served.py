@@ -62,6 +62,9 @@ class ServedModel:
     # if this node cannot record them.
     trial: float | None = None
     no_trial: str = ""
+    held_context: int = 0  # See `Offer.held_context`.
+    # If set, new requests get at most this context length, because the KV cache shrinks for another model.
+    context_limit: int = 0
 
     @property
     def overflows(self) -> bool:
@@ -149,6 +152,16 @@ class ServedModel:
             self.no_trial = code
             self.changed.emit()
 
+    def hold_context(self, tokens: int) -> None:
+        if tokens != self.held_context:
+            self.held_context = tokens
+            self.changed.emit()
+
+    def limit_context(self, tokens: int) -> None:
+        if tokens != self.context_limit:
+            self.context_limit = tokens
+            self.changed.emit()
+
     def take_projector(self, sha256: str) -> None:
         self.projector = sha256
         self.no_projector = ""
@@ -184,6 +197,7 @@ class ServedModel:
             kv_type=kv_type_of(spec),
             trial=self.trial,
             no_trial=self.no_trial,
+            held_context=self.held_context,
         )
         if self.engine is None:
             return (offer,)
@@ -200,7 +214,7 @@ class ServedModel:
                 generation=info.generation,
                 layout=self.layout,
                 projector=self.offered_projector,
-                kv_tokens=max(1, min(info.kv_tokens, spec.context)),
+                kv_tokens=max(1, min(info.kv_tokens, self.context_limit or spec.context)),
                 split_tokens=info.kv_tokens if splits else 0,
             ),
         )

@@ -168,8 +168,8 @@ def test_the_context_is_what_the_smallest_stage_of_the_best_route_holds():
     run(main)
 
 
-@pytest.mark.parametrize(("tokens", "total"), [(400, 400), (100, 20 + 256 + 1)])
-def test_an_answer_ends_at_the_shorter_context_when_another_model_takes_memory(tokens, total):
+@pytest.mark.parametrize("tokens", [400, 100])
+def test_a_response_that_loses_its_memory_ends_with_an_error(tokens):
     async def main():
         async with open_room() as room:
             node = await room.add(1, WHOLE, kv_bytes=holding(1000, WHOLE))
@@ -177,8 +177,10 @@ def test_an_answer_ends_at_the_shorter_context_when_another_model_takes_memory(t
             def share(_):
                 node.engine.resize_kv(holding(tokens, WHOLE), room.publish)
 
-            out = await room.ask(1, GenerationRequest(prompt_of(1, 20), 900), on_token=room.at(10, share, 0))
-            assert (out.tokens, out.finished.reason) == (reference(prompt_of(1, 20), total - 20, LAYERS), "length")
+            out = Outcome()
+            with pytest.raises(StageUnavailable, match=f"only {tokens} tokens"):
+                await room.ask(1, GenerationRequest(prompt_of(1, 20), 900), on_token=room.at(10, share, 0), outcome=out)
+            assert out.tokens == reference(prompt_of(1, 20), 256 + 1, LAYERS)
 
     run(main)
 

@@ -114,6 +114,7 @@ async def read(fields: Fields, owner: EntryModel, node: HostedModel, asked: Requ
         constraint=form.constraint(),
         answers=owner.text.template.turns.answers(prompt),
         pictures=images,
+        context=owner.spec.context,
     )
     if source == "messages":
         agent = asked.headers.get(AGENT_HEADER, "")

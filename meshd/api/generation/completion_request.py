@@ -154,6 +154,7 @@ def _read_common(
             constraint=specific.form.constraint(bias, min_tokens),
             score_prompt=scored,
             answers=answers,
+            context=owner.spec.context,
         )
         for prompt in map(tuple, specific.prompts)
         for answers in [None if scored else owner.text.template.turns.answers(prompt)]

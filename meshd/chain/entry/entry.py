@@ -24,7 +24,7 @@ import trio
 from msgspec import structs
 
 from meshd.background_policy import Activity
-from meshd.chain.context import AnnouncedContext, best_route
+from meshd.chain.context import AnnouncedContext
 from meshd.chain.drafts.guesses import DraftSource
 from meshd.chain.drafts.pass_costs import RowCost
 from meshd.chain.drafts.pipeline import Speculation
@@ -59,7 +59,6 @@ from meshd.chain.routing.offline_holders import explained
 from meshd.chain.routing.planner import PlannedRoute, Planner
 from meshd.chain.routing.splits import serves_parts
 from meshd.chain.steps import (
-    RESERVE_TOKENS,
     gpu_chunk_rows,
     shared_prefill_window_tokens,
     single_node_chunk_tokens,
@@ -68,7 +67,6 @@ from meshd.chain.steps import (
 from meshd.chain.streams import SessionStreams
 from meshd.directory import Directory, Roster
 from meshd.errors import (
-    Busy,
     CallerError,
     ContextLengthExceeded,
     DeadlineExceeded,
@@ -249,6 +247,7 @@ class Entry:
         self._driven: dict[SessionId, _RunningSession] = {}
         self._limit = RequestLimit(parts.max_sessions)
         self._context = AnnouncedContext(parts.planned_context)
+        self._context_timer = trio.CancelScope()  # Cancelling this scope advertises the held context length.
         parts.roster.changed.subscribe(self._update_context)
         self._unheard: dict[NodeId, float] = {}  # This maps each unreachable node to the time at which it was lost.
         parts.roster.changed.subscribe(self._clear_penalties)
@@ -275,6 +274,16 @@ class Entry:
     def _update_context(self, directory: Directory) -> None:
         if self._nursery is not None and (spec := self._parts.served.spec) is not None:
             self._context.follow(directory, spec, trio.current_time())
+            if self._context.held != self._parts.served.held_context:
+                self._context_timer.cancel()
+
+    async def _advertise_held_context(self) -> None:
+        """Tell peers the context length from before a shortage, for as long as this node holds it."""
+        while True:
+            self._update_context(self._parts.roster.directory)
+            with trio.move_on_at(self._context.held_until) as self._context_timer:
+                self._parts.served.hold_context(self._context.held)
+                await trio.sleep_forever()
 
     def _clear_penalties(self, _directory: Directory) -> None:
         """Remove the routing penalties of nodes that have become reachable again."""
@@ -313,7 +322,7 @@ class Entry:
             self._nursery = nursery
             task_status.started()
             try:
-                await trio.sleep_forever()
+                await self._advertise_held_context()
             finally:
                 self._nursery = None  # New requests are refused from now on.
 
@@ -410,7 +419,7 @@ class Entry:
         beyond = sum(not 0 <= i < spec.vocab_size for i in (*request.prompt, *request.forced))
         if beyond != sum(tile.n for tile in request.pictures.tiles):
             raise CallerError(f"token ids of {spec.name} are 0..{spec.vocab_size - 1}", param="tokens")
-        context = self.context_length(spec)
+        context = request.context or self.context_length(spec)
         free_tokens = context - len(request.prompt)
         if free_tokens < 1 or len(request.forced) > free_tokens:
             raise ContextLengthExceeded(
@@ -525,7 +534,7 @@ class Entry:
             ),
             chunk_rows=chunk_rows,
             window_rows=window_rows,
-            context=lambda: self.context_length(spec),
+            shortage=lambda tokens: self._context.shortage(parts.roster.directory, spec, tokens, trio.current_time()),
             spare_start_s=lambda missing: spare_start_s(parts.roster.directory, spec, missing),
         )
         parts.planner.begin(planned, began)
@@ -567,8 +576,6 @@ class Entry:
                 ttft_s=ttft_s,
                 paces=core.paces(head_layers(spec)),
             )
-        if isinstance(failure, Busy):
-            failure = self._too_little_memory(request, spec) or failure
         if failure is not None:
             raise failure
         return core, driven.finished or "length"
@@ -588,19 +595,6 @@ class Entry:
     def _on_drafted(self, session: SessionId) -> None:
         if self._streams is not None and (driven := self._driven.get(session)) is not None:
             self._streams.at_once(lambda: self._carry(driven, driven.core.guessed(trio.current_time())))
-
-    def _too_little_memory(self, request: GenerationRequest, spec: ModelSpec) -> StageUnavailable | None:
-        """Return an error if the request fits the announced context length but not the remaining nodes' memory."""
-        tokens = best_route(self._parts.roster.directory, spec)[0]
-        if len(request.prompt) + min(request.max_tokens, RESERVE_TOKENS) <= tokens:
-            return None
-        if not tokens and self._parts.roster.directory.spares(spec.digest):
-            return StageUnavailable(
-                [spec.whole], why="the nodes that are left have no memory for it; others may return"
-            )
-        return StageUnavailable(
-            [spec.whole], why=f"the nodes that are left hold only {tokens} tokens; others may return"
-        )
 
     async def _drive(self, driven: _RunningSession) -> MeshdError | None:
         """Run a session's timers until the session ends, and return its error, if any."""

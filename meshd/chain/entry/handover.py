@@ -63,7 +63,8 @@ class Handover:
             return self._replacements.before(current.route, draining, now)
         if any(hop.from_disk for hop in current.route):
             self._search_at = now + _SEARCH_INTERVAL_ON_DISK_S
-            kept_its_tokens = bool(recoveries) and all(each.exact for each in recoveries)
+            exact = [*(each.exact for each in recoveries), *(each.exact for each in current.swaps)]
+            kept_its_tokens = bool(exact) and all(exact)
             return self._replacements.into_memory(current.route, tokens, now, exactly=kept_its_tokens)
         return None
 
@@ -76,14 +77,12 @@ class Handover:
         if self._prepared and self._prepared.number == number:
             self._prepared.is_ready = True
 
-    def take(self, current: Attempt, now: float) -> Rerouted | None:
-        """Return the prepared route if it can replace ``current`` now. A preparation that has timed out is discarded."""
+    def take(self, now: float, *, may_switch: bool) -> Rerouted | None:
+        """Return the prepared route if it is ready and ``may_switch``. A preparation that has timed out is discarded."""
         prepared = self._prepared
         if prepared is None:
             return None
-        # Switch only when no steps are in flight, because a reply from the old route would make that route the current
-        # one again.
-        is_over = not current.unacked if prepared.is_ready else now >= prepared.until
+        is_over = may_switch if prepared.is_ready else now >= prepared.until
         if not is_over:
             return None
         self._prepared = None

@@ -15,7 +15,7 @@ from meshd.chain.routing.planner import Planner
 from meshd.directory import Directory, Member
 from meshd.status.coverage import Arrival, absent, mean_progress
 from meshd.status.coverage import missing as uncovered
-from meshd.vocabulary import MB, Hop, LayerRange, ModelSpec, NodeId, Route, slowest_s
+from meshd.vocabulary import MB, Hop, LayerRange, Loading, ModelSpec, NodeId, Route, slowest_s
 
 DEFAULT_RETRY_AFTER_S: Final = 5.0  # This retry delay is suggested when no loading progress has been observed.
 MAX_RETRY_AFTER_S: Final = 60.0
@@ -262,6 +262,9 @@ class DirectoryReplicas:
 
     def pending(self, layers: LayerRange) -> bool:
         return any(self._may_serve_soon(member, layers) for member in self._directory().members.values())
+
+    def loads(self) -> dict[NodeId, Loading]:
+        return self._directory().loads(self._digest)
 
     def on_disks(self, missing: Iterable[LayerRange], avoid: Collection[NodeId]) -> bool:
         directory = self._directory()

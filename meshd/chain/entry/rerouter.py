@@ -1,7 +1,8 @@
 """Failover for one request: which route to take next, how long to wait for one, and when to fail.
 
-`recovery.ReplacementPolicy` picks the nodes, and `outages.py` tracks those that may return. This module is pure, and
-times are monotonic seconds.
+`recovery.ReplacementPolicy` picks the nodes, while `outages.py` and `reloads.py` track those that may return. A
+request that cannot continue waits or fails, and is never finished early. This module is pure, and times are monotonic
+seconds.
 """
 
 from __future__ import annotations
@@ -11,7 +12,9 @@ from collections.abc import Callable, Collection, Set
 from dataclasses import dataclass, replace
 from typing import Final
 
+from meshd.chain.context import KvShortage
 from meshd.chain.entry.outages import OutageTracker
+from meshd.chain.entry.reloads import ReloadTracker
 from meshd.chain.entry.request_clock import RequestClock
 from meshd.chain.messages import LossReason
 from meshd.chain.recovery import ReplacementPolicy, Replicas, Rerouted
@@ -44,7 +47,7 @@ _REASONS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class BlockedFailover:
-    """A failover that is waiting for a node to be verified, start a spare, free a slot or reconnect."""
+    """A failover that is waiting for a node to load or verify layers, start a spare, free memory or reconnect."""
 
     bad: frozenset[NodeId]
     reason: str
@@ -57,8 +60,8 @@ class BlockedFailover:
 class Rerouter:
     """Records the node failures of one request and chooses its next route, which the session then switches to.
 
-    ``context`` returns the room's current context length, which can shrink because of another model. ``spare_start_s``
-    returns how many seconds nodes may need to start running the given layers from disk.
+    ``shortage`` returns why no route holds the given number of tokens now, or None. ``spare_start_s`` returns how many
+    seconds nodes may need to start running the given layers from disk.
     """
 
     def __init__(
@@ -69,7 +72,7 @@ class Rerouter:
         replacements: ReplacementPolicy,
         route: Route,
         *,
-        context: Callable[[], int],
+        shortage: Callable[[int], KvShortage | None],
         spare_start_s: Callable[[Collection[LayerRange]], float],
     ) -> None:
         self.hiccups = OutageTracker(replicas, route)
@@ -81,13 +84,15 @@ class Rerouter:
         self._clock = clock
         self._replicas = replicas
         self._replacements = replacements
-        self._context = context
+        self._reloads = ReloadTracker(replicas)
+        self._shortage = shortage
         self._spare_start_s = spare_start_s
         self._resent = False  # This is True once the pending token's step has been resent.
         # The entry node cannot reach these nodes, but the adjacent hop has not reported them lost yet.
         self._refused: set[NodeId] = set()
-        # Nodes that are at capacity are retried until this time, which is reset for each token.
-        self._capacity_deadline = math.inf
+        # The pending token has waited this long between retries of nodes that are at capacity. Time in a hop's queue
+        # does not count.
+        self._refused_for_s = 0.0
         # This is True if a hop has reported since the last retry that it is only temporarily full.
         self._passing = False
 
@@ -105,6 +110,16 @@ class Rerouter:
                 self.hiccups.failed(node)
         if self.stuck:
             self.stuck = replace(self.stuck, bad=self.stuck.bad | (nodes & {hop.node_id for hop in route}))
+
+    def engine_lost(self, hop: Hop, why: LossReason, now: float) -> None:
+        """Record a node's own report that the engine of ``hop`` has failed or is gone."""
+        self._reloads.engine_lost(hop, now, was_computing=why is LossReason.ENGINE)
+        if why is LossReason.ENGINE:  # The engine may have hung for most of the stall timeout.
+            self._clock.reset_stall_timer(now)
+
+    def frozen(self, node: NodeId) -> bool:
+        """Record that the engine of ``node`` is frozen, and return whether that is news."""
+        return self._replacements.frozen(node)
 
     def refused(self, node: NodeId) -> None:
         """Record that this node cannot reach a hop, although the adjacent hop still might."""
@@ -124,12 +139,13 @@ class Rerouter:
         self.stuck = None
         self.resend_at = math.inf
 
-    def record_chunk(self, attempt: Attempt) -> None:
+    def record_chunk(self, attempt: Attempt, now: float) -> None:
         """Record that a prefill chunk has completed, and reset the nodes' failure counts.
 
         Without the reset, a long prefill could run out of replicas although each had dropped out only once.
         """
         self._replacements.record_success(attempt.nodes)
+        self._reloads.record_success(now)
         self.hiccups.record_success(attempt.route, attempt.swaps, with_token=False)
 
     def record_token(self, winner: Attempt, now: float) -> None:
@@ -139,12 +155,13 @@ class Rerouter:
                 self._replicas.penalise(swap.source, reporter=self._self, now=now)
         self.hiccups.record_success(winner.route, winner.swaps, with_token=True)
         self._replacements.record_success(winner.nodes)
+        self._reloads.record_success(now)
         self.stuck = None
 
     def next_token(self) -> None:
         """Reset the retry state, which applies to one token at a time."""
         self._replacements.next_token()
-        self._capacity_deadline = math.inf
+        self._refused_for_s = 0.0
         self._resent = False
         self._refused.clear()
 
@@ -154,12 +171,14 @@ class Rerouter:
         """Return ``route`` with the ``bad`` nodes replaced. If that is impossible, the result lists the missing layers."""
         return self._replacements.around(route, bad, _REASONS[why], reporter, now)
 
-    def beside(self, route: Route, slow: set[NodeId], reason: str, now: float) -> Rerouted | None:
+    def beside(
+        self, route: Route, slow: set[NodeId], reason: str, now: float, *, spares: bool = False
+    ) -> Rerouted | None:
         """Return a second route to run in parallel that avoids the ``slow`` nodes, or None.
 
         Nodes that are avoided for being unresponsive are monitored, so that they can be used again when they return.
         """
-        found = self._replacements.beside(route, slow, reason, now)
+        found = self._replacements.beside(route, slow, reason, now, spares=spares)
         for swap in found.swaps if found and reason == "silent" else ():
             self.hiccups.lost(swap.source, now, is_peer_reported=False, was_silent=True)
         return found
@@ -192,16 +211,16 @@ class Rerouter:
     def wait(
         self, route: Route, bad: frozenset[NodeId], why: LossReason, missing: tuple[LayerRange, ...], now: float
     ) -> MeshdError | None:
-        """Start waiting for the ``missing`` layers, or return the request's error if they are not expected.
-
-        If the room's context has become too short, the response is finished early instead (`StepBuilder.finished`).
-        """
+        """Start waiting for the ``missing`` layers, or return the request's error if they are not expected."""
         reason = _REASONS[why]
+        if (node := self._reloads.crashed_twice) and (member := self._replicas.member(node)) and not self._passing:
+            cause = f"the engine of {member.advert.name} failed twice during this request; that node's log says why"
+            return StageUnavailable(list(missing), why=cause)
         if self._replacements.full(route, bad, now):
             return self._wait_for_capacity(route, bad, reason, missing, now)
         if any(map(self._replicas.pending, missing)) or self._replacements.awaits_spares(missing):
             self.stuck = BlockedFailover(bad, reason, now + VERIFICATION_WAIT_S, now + RETRY_S)
-        elif self.hiccups.expects_reconnect(missing, now):
+        elif self._expects(missing, now):
             self.stuck = BlockedFailover(bad, reason, now, now + RETRY_S, pending=False)
         else:
             return StageUnavailable(list(missing))
@@ -211,11 +230,13 @@ class Rerouter:
         """Retry a blocked failover. Return the new route, an error if the wait has timed out, or None to keep waiting."""
         if now < stuck.again_at:
             return None
+        if self._reloads.has_advanced():
+            self._clock.reset_stall_timer(now)
         self._replacements.allow_retry_of_full()
         found = self._replacements.around(route, stuck.bad, stuck.reason, self._self, now)
         if not found.missing:
             return found
-        may_come = self.hiccups.expects_reconnect(found.missing, now) or self._replacements.awaits_spares(found.missing)
+        may_come = self._expects(found.missing, now) or self._replacements.awaits_spares(found.missing)
         if now >= stuck.until and not may_come:
             return self._unavailable(route, stuck.bad, found.missing, now, pending=stuck.pending)
         if stuck.until <= now < stuck.until + self._spare_start_s(found.missing):
@@ -223,23 +244,34 @@ class Rerouter:
         self.stuck = replace(stuck, again_at=now + RETRY_S)
         return None
 
+    def _expects(self, missing: tuple[LayerRange, ...], now: float) -> bool:
+        """Return whether the ``missing`` layers are expected back, after a reload or a brief outage."""
+        is_reloading = self._reloads.expects(missing, now) and now < self._stalled_at
+        return self.hiccups.expects_reconnect(missing, now) or is_reloading
+
+    @property
+    def _stalled_at(self) -> float:
+        """The end of a wait without progress. It precedes the stall timeout, so that the error can name its cause."""
+        return self._clock.computed_at + max(SLOT_WAIT_S, self._clock.stall_s - SLOT_WAIT_S)
+
     def _wait_for_capacity(
         self, route: Route, bad: frozenset[NodeId], reason: str, missing: tuple[LayerRange, ...], now: float
     ) -> MeshdError | None:
         """Handle a failover in which all replicas are full, by resending the step shortly so that a hop queues it."""
         steps = self._steps
-        if steps.begun and not self._passing:
-            steps.shorten(self._context())
-            if steps.finished:
-                return None
-        timeout_s = max(SLOT_WAIT_S, self._clock.stall_s - SLOT_WAIT_S) if steps.begun else SLOT_WAIT_S
-        self._capacity_deadline = min(math.inf if self._passing else self._capacity_deadline, now + timeout_s)
+        shortage = None if self._passing else self._shortage(steps.reserved)
+        if self._passing or (shortage and shortage.is_passing and now + SLOT_WAIT_S < self._stalled_at):
+            self._refused_for_s = 0.0
+        until = now + SLOT_WAIT_S - self._refused_for_s
+        if steps.begun and shortage is None:
+            until = min(self._stalled_at, until + self._clock.stall_s)
         again_s = RETRY_S if self._passing and not steps.queues else SLOT_RETRY_S
         steps.queues = True
         self._passing = False
-        if now + again_s > self._capacity_deadline and not self.hiccups.expects_reconnect(missing, now):
+        self._refused_for_s += again_s
+        if now + again_s > until and not self._expects(missing, now):
             return self._unavailable(route, bad, missing, now, pending=False)
-        self.stuck = BlockedFailover(bad, reason, self._capacity_deadline, now + again_s)
+        self.stuck = BlockedFailover(bad, reason, until, now + again_s)
         return None
 
     def _unavailable(
@@ -247,6 +279,8 @@ class Rerouter:
     ) -> MeshdError:
         if not self._replacements.full(route, bad, now):
             return StageUnavailable(list(missing), pending=pending)
+        if shortage := self._shortage(self._steps.reserved):
+            return StageUnavailable([LayerRange(0, self._steps.num_layers)], why=shortage.why)
         if self._steps.begun:
             return StageUnavailable(list(missing), why="no replica has the capacity to continue this response")
         return Busy(f"no capacity for another session at layers {', '.join(map(str, missing))}")

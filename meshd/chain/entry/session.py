@@ -14,6 +14,8 @@ Invariants:
 * A node is lost after 1.5 s of silence, or immediately on a broken link or a refusal. A long prefill waits for that
   timeout: a hedge would save a second, but after a brief outage it would cost a replay and one of the stages.
 * A lost node that responds again is reused immediately. Without another route, the request waits for it (`outages.py`).
+* Without another route, a request also waits for a crashed engine to restart, but only once (`reloads.py`).
+* A response finishes with "length" only at its token limit. If memory is short, it waits or fails.
 * Hops report only on the newest attempt that they saw. A fallback to an older attempt with an unreachable hop is resent
   under a new number, since its loss would otherwise never be reported.
 * Progress is a reply or a changed response to `Ask`, so a long replay is not a stall.
@@ -25,7 +27,7 @@ Invariants:
 * A node that takes over a second hop runs both separately, which needs no replay. If it lacks the memory, they are
   merged.
 * A spare runs only layers that no replica can. Once a replica is available, the request migrates to it as it would from
-  a draining node.
+  a draining node, and also during prefill.
 * Prefill pauses for at most about `MAX_PREFILL_PAUSE_S` at the end of a shared prefix (`shared_prefill.py`).
 * Draft tokens (`pipeline.py`) count as sent only once they are accepted. A new attempt starts without any.
 * The session ends with exactly one Finish or Fail, and sends `End` to every node that it contacted.
@@ -48,6 +50,7 @@ import math
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
+from meshd.chain.context import KvShortage
 from meshd.chain.drafts.pipeline import Pipeline, Speculation, is_wide, wide_draft_count
 from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send
 from meshd.chain.effects import SessionEffect as Effect
@@ -80,7 +83,6 @@ from meshd.chain.routing.cost import Pace
 from meshd.chain.steps import WINDOW_ROWS, Attempt, StepBuilder, scored_rows
 from meshd.errors import GrammarFailed, MeshdError
 from meshd.inference.engine import Choice, is_repeatable
-from meshd.links.codec import MAX_POSITION
 from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 
@@ -98,7 +100,7 @@ _IN_ENGINE: Final = (Phase.QUEUED, Phase.COMPUTING)
 class Session:
     """The state machine of one request on its entry node.
 
-    Call `start` exactly once, before any other method. `Rerouter` describes the arguments ``context`` and
+    Call `start` exactly once, before any other method. `Rerouter` describes the arguments ``shortage`` and
     ``spare_start_s``.
     """
 
@@ -116,7 +118,7 @@ class Session:
         speculation: Speculation | None = None,
         chunk_rows: int = CHUNK_ROWS,
         window_rows: int = WINDOW_ROWS,
-        context: Callable[[], int] = lambda: MAX_POSITION,
+        shortage: Callable[[int], KvShortage | None] = lambda _tokens: None,
         spare_start_s: Callable[[Collection[LayerRange]], float] = lambda _missing: 0.0,
     ) -> None:
         self.session = session
@@ -141,7 +143,7 @@ class Session:
         self._handover = Handover(replicas, replacements, now)
         self._contacts = Contacts(session, self_id, replicas.far_ms)
         self._rerouter = Rerouter(
-            self._steps, self._clock, replicas, replacements, route, context=context, spare_start_s=spare_start_s
+            self._steps, self._clock, replicas, replacements, route, shortage=shortage, spare_start_s=spare_start_s
         )
         self._caches = HopCaches(self._steps, replicas, request, now)
         self._hedge_timer = HedgeTimer(now)
@@ -245,7 +247,7 @@ class Session:
                 effects = self._begin_warm(complete, now)
             case Progress():
                 self._progressed(message, source, now)
-                effects = []
+                effects = self._hedge_frozen(source, now) if message.frozen else []
             case Skipped() if message.attempt == self._current.number:
                 self._current.skip(message.seq)
                 effects = self._pump(now)
@@ -358,7 +360,7 @@ class Session:
     def _reply(self, reply: Reply, now: float) -> list[Effect]:
         if reply.prepared:
             self._handover.prepared(reply.attempt)
-            return []
+            return self._migrate_prefill(now)
         if reply.is_draft_only:
             return self._pump(now) if self.pipeline.extend(reply) else []
         attempt = self._attempts.get(reply.attempt)
@@ -379,7 +381,7 @@ class Session:
         if attempt is self._current:
             self._steps.record_replication(reply)
         if not taken:
-            return self._pump(now)
+            return [*self._migrate_prefill(now), *self._pump(now)]
         return self._take(taken, attempt, reply, now)
 
     def _advance(self, confirmed: int, attempt: Attempt | None, reply: Reply, now: float) -> None:
@@ -392,7 +394,7 @@ class Session:
         self._window.confirm(confirmed, attempt)
         self._clock.reset_stall_timer(now)
         if attempt is self._current and not (attempt.dead or reply.choices):
-            self._rerouter.record_chunk(attempt)
+            self._rerouter.record_chunk(attempt, now)
         self._progress(now)
 
     def _fill(self, need: Need, source: NodeId) -> list[Effect]:
@@ -403,7 +405,9 @@ class Session:
 
     def _lost(self, lost: Lost, source: NodeId, now: float) -> list[Effect]:
         attempt = self._attempts.get_live(lost.attempt)
-        if attempt is None or not any((hop.node_id, hop.layers) == (lost.node, lost.layers) for hop in attempt.route):
+        route = attempt.route if attempt else ()
+        hop = next((hop for hop in route if (hop.node_id, hop.layers) == (lost.node, lost.layers)), None)
+        if hop is None:
             return []
         if lost.why is LossReason.GRAMMAR:
             return self._fail(GrammarFailed(f"the schema or grammar cannot be enforced: {lost.detail}"))
@@ -413,6 +417,8 @@ class Session:
             return []
         if lost.passing:
             self._rerouter.record_temporary_shortage(now)
+        elif lost.why in (LossReason.ENGINE, LossReason.STALE):
+            self._rerouter.engine_lost(hop, lost.why, now)
         elif lost.why is LossReason.FULL and attempt is self._current and joined(self.route, lost.node) != self.route:
             return self._merge(lost, now)
         return self._lose({lost.node}, lost.why, source, now)
@@ -582,15 +588,27 @@ class Session:
 
     def _next_token(self, now: float) -> list[Effect]:
         """Request the next token, first switching routes if a live migration is ready to complete."""
-        if ready := self._handover.take(self._current, now):
+        # Switch only when no steps are in flight, because a reply from the old route would make that route the current
+        # one again.
+        if ready := self._handover.take(now, may_switch=not self._current.unacked):
             return self._begin(ready.route, ready.swaps, now)
-        effects = self._pump(now)
-        if better := self._handover.better_route(self._current, self.recoveries, self._window.acked, now):
-            effects += self._prepare(better, now)
-        return effects
+        return [*self._pump(now), *self._prepare_better_route(now)]
 
-    def _prepare(self, found: Rerouted, now: float) -> list[Effect]:
-        """Have the replacement hops build their KV state while the old route keeps running."""
+    def _migrate_prefill(self, now: float) -> list[Effect]:
+        """Move a prefill from a spare to a replica. The chunks in flight are abandoned, since the replica is faster."""
+        old = self._current
+        if old.dead or not (self._window.is_in_prefill and any(hop.from_disk for hop in old.route)):
+            return []
+        if ready := self._handover.take(now, may_switch=True):
+            self._attempts.give_up_all()
+            return self._begin(ready.route, (*old.swaps, *ready.swaps), now, replayed=self._window.acked)
+        return self._prepare_better_route(now)
+
+    def _prepare_better_route(self, now: float) -> list[Effect]:
+        """Have the hops of a better route, if any, build their KV state while the old route keeps running."""
+        found = self._handover.better_route(self._current, self.recoveries, self._window.acked, now)
+        if found is None:
+            return []
         number = self._attempts.next_number()
         self._handover.prepare(number, found, now)
         step = self._steps.step(number, found.route, self._window.acked, 0, PREPARE_TIMEOUT_S)
@@ -619,9 +637,8 @@ class Session:
             # Stages report failures only for the newest attempt that they have seen. If this older attempt is likely to
             # fail, resend it under a new number so that the failure gets reported.
             return self._resend(now) if self._rerouter.is_loss_likely(self._current) else self._pump(now)
-        if error := self._rerouter.wait(self.route, bad, why, found.missing, now):
-            return self._fail(error)
-        return self._done(self._steps.finished) if self._steps.finished else []
+        error = self._rerouter.wait(self.route, bad, why, found.missing, now)
+        return self._fail(error) if error else []
 
     def _retry(self, stuck: BlockedFailover, now: float) -> list[Effect]:
         """Retry a failover that is waiting for layers, and fail the request if the wait has run out."""
@@ -638,8 +655,11 @@ class Session:
 
     def _fail_over(self, found: Rerouted, now: float, *, hedge: bool = False) -> list[Effect]:
         """Start an attempt on a new route. With ``hedge``, the old attempt keeps running in parallel."""
-        begun = self._begin(found.route, chained(self._current.swaps, found.swaps), now, replayed=self._window.acked)
-        return [Failover(found.swaps, found.route, hedge=hedge), *begun]
+        swaps = chained(self._current.swaps, found.swaps)
+        # A request that waits for memory retries its route several times a second, which is reported only once.
+        is_repeated = self._rerouter.stuck and (found.route, swaps) == (self.route, self._current.swaps)
+        begun = self._begin(found.route, swaps, now, replayed=self._window.acked)
+        return begun if is_repeated else [Failover(found.swaps, found.route, hedge=hedge), *begun]
 
     def _return_to_home_route(self, home: Rerouted, now: float) -> list[Effect]:
         """Abandon the current attempts, and return to the route that holds the request's KV state."""
@@ -696,6 +716,7 @@ class Session:
         if now >= self._hedge_timer.ask_at:
             effects += self._ask(now)
             effects += self._hedge_quiet(now)
+            effects += self._migrate_prefill(now)
         if now >= self._hedge_timer.hedge_at:
             effects += self._suspect(now)
         return effects
@@ -719,6 +740,12 @@ class Session:
         if self._window.is_in_prefill and prefill_s >= LONG_PREFILL_S:
             quiet -= self._contacts.reached(quiet)
         return self._hedge(quiet, "silent", now) if now >= self._hedge_timer.progress_at + MIN_HEDGE_DELAY_S else []
+
+    def _hedge_frozen(self, node: NodeId, now: float) -> list[Effect]:
+        """Start a second route in parallel that avoids a frozen engine, through a spare if there is no replica."""
+        if self._current.dead or node not in self._current.nodes or not self._rerouter.frozen(node):
+            return []
+        return self._hedge({node}, "slow", now) or self._hedge({node}, "slow", now, spares=True)
 
     def _suspect(self, now: float) -> list[Effect]:
         """Find the stage at which the request is stalled, and then resend the step or try another route in parallel."""
@@ -762,7 +789,7 @@ class Session:
         self._steps.guided.clear()
         return self._begin(old.route, old.swaps, now, replayed=old.replayed)
 
-    def _hedge(self, slow: set[NodeId], reason: str, now: float) -> list[Effect]:
+    def _hedge(self, slow: set[NodeId], reason: str, now: float, *, spares: bool = False) -> list[Effect]:
         """Start a parallel attempt that avoids the ``slow`` nodes.
 
         At the limit of attempts, it replaces an earlier hedge that also needs one of those nodes.
@@ -772,7 +799,7 @@ class Session:
         replaceable = [hedge for hedge in live[1:-1] if hedge.nodes & slow]
         if self._current.dead or not slow or (is_at_limit and not replaceable):
             return []
-        found = self._rerouter.beside(self.route, slow, reason, now)
+        found = self._rerouter.beside(self.route, slow, reason, now, spares=spares)
         if found is None:
             return []
         if is_at_limit:

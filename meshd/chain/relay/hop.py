@@ -200,6 +200,7 @@ class HopSession:
         self.entry = step.plan.entry
         self.upstream = source  # Replies go through this node if the entry node is unreachable.
         self.attempt = -1  # This is the newest attempt seen.
+        self.unused_since = math.inf  # A stage that runs from disk was taken off the route at this time.
         self.windows = False  # This is True if the engine is batch-invariant (`Trace.windows`).
         self.row_bytes = 0  # This is the maximum size of one token's hidden state.
         self.others = 0  # This counts the node's other sessions (`Trace.others`).
@@ -270,6 +271,10 @@ class HopSession:
     def reserved(self) -> int:
         """The number of KV cache tokens that the latest step asked the engine to reserve."""
         return self._latest.reserve_tokens
+
+    def may_exceed(self, tokens: int) -> bool:
+        """Return whether the session may grow beyond this many tokens."""
+        return not 0 < self._latest.plan.max_length <= tokens
 
     @property
     def neighbours(self) -> set[NodeId]:

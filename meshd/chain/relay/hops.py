@@ -157,19 +157,20 @@ class _SessionHops:
         return Computed(known.tenant, known.ids, known.prompt_len, known.answers, final)
 
 
-def _stop_unused_spares(state: _SessionHops, step: Step) -> None:
+def _stop_unused_spares(state: _SessionHops, step: Step, now: float) -> None:
     """Drop the queued work of stages that run from disk and are no longer on the session's route."""
     for hop in state.hops.values():
         if step.n and hop.stage.from_disk and 0 <= hop.attempt < step.attempt and hop.stage not in step.plan.route:
             hop.supersede(step.attempt)
+            hop.unused_since = min(hop.unused_since, now)
 
 
 class HopTable:
     """The table of all sessions' hops on this node.
 
     Before each message, the caller sets ``held``, ``spares`` (keyed by generation) and ``computing`` (the number of
-    sessions with a step in an engine). It sets ``engine_tick`` before each `Ask`. Beyond either limit, running sessions
-    continue. New ones are told to wait if ``defers_sessions`` is set, and are refused otherwise.
+    sessions with a step in an engine). It sets ``engine_tick`` and ``is_frozen`` before each `Ask`. Beyond either
+    limit, running sessions continue. New ones are told to wait if ``defers_sessions`` is set, and are refused otherwise.
     """
 
     def __init__(self, self_id: NodeId, *, max_sessions: int = 256, max_computing: int = 256) -> None:
@@ -177,6 +178,7 @@ class HopTable:
         self.held: HeldLayers | None = None
         self.spares: Mapping[int, HeldLayers] = {}
         self.engine_tick = 0
+        self.is_frozen = False
         self.computing = 0
         self.defers_sessions = False
         # This callback returns how many positions a failover could restore from the replicated KV cache.
@@ -221,6 +223,10 @@ class HopTable:
     def running(self) -> int:
         """The number of sessions whose entry node is still connected."""
         return sum(not state.orphaned for state in self._sessions.values())
+
+    def longer_than(self, tokens: int) -> set[SessionId]:
+        """Return the running sessions that may grow beyond this many tokens."""
+        return {hop.session for hop in self if hop.may_exceed(tokens) and not self.orphaned(hop.session)}
 
     def entry_of(self, session: SessionId) -> NodeId | None:
         """Return the session's entry node, or None if the session is unknown."""
@@ -339,7 +345,7 @@ class HopTable:
 
     def tick(self, now: float) -> list[Effect]:
         """Expire idle sessions, resend unanswered `Need` requests, and retry the first computation waiting for memory."""
-        effects: list[Effect] = []
+        effects = self._vacate_unused_spares(now - SESSION_IDLE_TIMEOUT_S)
         for session, state in list(self._sessions.items()):
             if now >= state.forget_at:
                 effects += self._forget([session])
@@ -424,6 +430,7 @@ class HopTable:
         if not detail:
             why, detail = LossReason.FULL, self._too_long(step)
             passing = bool(detail) and self.reclaim(step.reserve_tokens)
+            freed += self._vacate_unused_spares(now) if detail else []
         if detail:
             lost = Lost(step.session, step.attempt, self.self_id, step.layers, why, detail, passing)
             return [*freed, Send(step.plan.entry, lost, source)]
@@ -443,7 +450,8 @@ class HopTable:
             hop.restorable_tokens = self.copied(step.session, step.layers)
             state.queues = step.plan.queues
             self._retire_overlapped(state, step)
-            _stop_unused_spares(state, step)
+            _stop_unused_spares(state, step, now)
+        hop.unused_since = math.inf if step.attempt >= hop.attempt else hop.unused_since
         # Older releases drop ``answers`` from a step, so one of them computed these hidden states. Mark the KV state as
         # possibly not bit-exact.
         if state.transcript.answers and not step.plan.answers:
@@ -488,9 +496,7 @@ class HopTable:
             return []
         if hop.stage == stage or not (hop.stage.from_disk or stage.from_disk):
             return []
-        del state.hops[step.layers]
-        self._stop_waiting(step.session)
-        return [Vacate(step.session, hop.stage.generation)]
+        return [self._vacate(state, hop)]
 
     def _held_for(self, hop: Hop) -> HeldLayers | None:
         return self.spares.get(hop.generation) if hop.from_disk else self.held
@@ -569,9 +575,27 @@ class HopTable:
         elif holders and state.rank:
             return self._wait(job, hop, detail, now)
         else:
-            return hop.failed(job.ticket, LossReason.FULL, detail, now, passing=self.reclaim(hop.reserved))
+            failed = hop.failed(job.ticket, LossReason.FULL, detail, now, passing=self.reclaim(hop.reserved))
+            return [*self._vacate_unused_spares(now), *failed]
         self._queue.hold_place(job, state.rank)
         return [*effects, job]
+
+    def _vacate_unused_spares(self, before: float) -> list[Effect]:
+        """End the stages on spares that have been off their routes since ``before``, which returns the spares' memory.
+
+        Until then their state is kept, because an outage often repeats.
+        """
+        effects: list[Effect] = []
+        for state in self._sessions.values():
+            in_use = {hop.stage.generation for hop in state.hops.values() if hop.unused_since > before}
+            unused = [hop for hop in state.hops.values() if hop.stage.generation not in in_use]
+            effects += [self._vacate(state, hop) for hop in unused]
+        return effects
+
+    def _vacate(self, state: _SessionHops, hop: HopSession) -> Vacate:
+        del state.hops[hop.layers]
+        self._stop_waiting(hop.session)
+        return Vacate(hop.session, hop.stage.generation)
 
     def _wait(self, job: Compute, hop: HopSession, detail: str, now: float) -> list[Effect]:
         state = self._sessions[job.session]
@@ -659,6 +683,8 @@ class HopTable:
         backlog = sum(hop.prefill_rows for other in others for hop in other.hops.values())
         for hop in state.hops.values():
             progress = structs.replace(hop.progress(ask.attempt, ask.seq), tick=self.engine_tick, backlog=backlog)
+            if self.is_frozen and not hop.stage.from_disk:
+                progress = structs.replace(progress, frozen=True)
             if hop.layers in waiting:
                 # Keep ``tick`` changing while the step waits for memory, so that the entry node does not see a stall.
                 # The wait is bounded, because the sessions ahead in the queue have their own timeouts.

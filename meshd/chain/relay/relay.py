@@ -89,7 +89,8 @@ class Relay:
     """Computes this node's layers for requests from any entry node.
 
     ``forgotten`` is called when a session ends on this node. ``reclaim`` requests more KV cache memory
-    (`HopTable.reclaim`). It is used only while the node also runs layers from disk, which reduces its context length.
+    (`HopTable.reclaim`). It is used only if the node's context may have shrunk under a request: the node has spares, or
+    a session that is already here may grow that long. Other requests can take another route.
     """
 
     def __init__(
@@ -107,7 +108,7 @@ class Relay:
         self._served = served
         self._forgotten = forgotten
         self.hops = HopTable(self_id, max_sessions=max_sessions, max_computing=max_computing)
-        self.hops.reclaim = lambda tokens: bool(served.spares) and reclaim(tokens)
+        self.hops.reclaim = lambda tokens: bool(served.spares or self.hops.longer_than(tokens - 1)) and reclaim(tokens)
         # For each session, this maps the id or cancel scope of each pending engine call to a function that cancels the
         # call.
         self._stops: dict[SessionId, dict[object, Callable[[], None]]] = {}
@@ -167,6 +168,7 @@ class Relay:
         self.hops.computing = len(self._stops)
         if isinstance(message, Ask):
             self.hops.engine_tick = sum(engine.health().tick for engine in served.engines)
+            self.hops.is_frozen = served.engine is not None and served.engine.health().frozen
         self._carry(self.hops.receive(message, source, trio.current_time()))
         self._busy.set()
 

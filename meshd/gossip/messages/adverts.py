@@ -130,6 +130,7 @@ class _Advert(Struct, omit_defaults=True):
     own_entry: bool = field(name="E", default=False)
     private: bool = field(name="P", default=False)
     kv_tokens: Count = field(name="T", default=0)
+    held_context: Count = field(name="hc", default=0)
     split_tokens: Count = field(name="S", default=0)
     projector: _Word = field(name="p", default="")
     task: _Word = field(name="K", default="")
@@ -342,6 +343,7 @@ def _pack_offer(offer: Offer) -> _Advert:
         own_entry=offer.own_entry,
         private=offer.private,
         kv_tokens=offer.kv_tokens,
+        held_context=offer.held_context,
         split_tokens=offer.split_tokens,
         task=offer.task,
         projector=offer.projector,
@@ -385,6 +387,7 @@ def _offer(read: _Advert) -> Offer:
         read.own_entry,
         private=read.private,
         kv_tokens=read.kv_tokens,
+        held_context=read.held_context,
         split_tokens=read.split_tokens,
         task=read.task,
         projector=read.projector,

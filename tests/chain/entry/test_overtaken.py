@@ -37,6 +37,9 @@ class Holders:
     def members_overlapping(self, layers):
         return []
 
+    def loads(self):
+        return {}
+
     def on_disks(self, missing, avoid) -> bool:
         return False
 

@@ -1,0 +1,72 @@
+"""Decides whether a request waits for layers that are being loaded, as they are after an engine has crashed.
+
+This module is pure, and times are monotonic seconds.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from typing import Final
+
+from meshd.chain.recovery import Replicas
+from meshd.inference.load_progress import overall
+from meshd.reconnect import GRACE_S
+from meshd.status.coverage import absent
+from meshd.vocabulary import LOAD_WAITING, Hop, LayerRange, NodeId
+
+# A request is presumed to cause a node's second crash, unless it has been running for this long since the first.
+UNRELATED_AFTER_S: Final = 60.0
+
+
+class ReloadTracker:
+    """Tracks the engine failures during one request, and the loads that may let it continue."""
+
+    def __init__(self, replicas: Replicas) -> None:
+        self.crashed_twice: NodeId | None = None  # The request does not wait for another restart of this node's engine.
+        self._replicas = replicas
+        self._crashed: dict[NodeId, int] = {}  # This maps a node to the generation of its engine that has failed.
+        self._resumed_at = math.inf  # The first progress since the latest crash was made at this time.
+        self._until = -math.inf
+        self._furthest: dict[tuple[NodeId, LayerRange], float] = {}
+
+    def engine_lost(self, hop: Hop, now: float, *, was_computing: bool) -> None:
+        """Record that a reachable node no longer has the engine of ``hop``, and give it time to announce a reload."""
+        if self._replicas.member(hop.node_id) is not None:
+            self._until = now + GRACE_S
+        if was_computing and not hop.from_disk:
+            self._resumed_at = math.inf
+            if self._crashed.setdefault(hop.node_id, hop.generation) != hop.generation:
+                self.crashed_twice = hop.node_id
+
+    def record_success(self, now: float) -> None:
+        """Record that the request has computed a token or a prefill chunk."""
+        self._until = -math.inf
+        self._furthest.clear()
+        self._resumed_at = min(self._resumed_at, now)
+        if now >= self._resumed_at + UNRELATED_AFTER_S:
+            self._crashed.clear()
+            self.crashed_twice = None
+
+    def expects(self, missing: Collection[LayerRange], now: float) -> bool:
+        """Return whether the ``missing`` layers are being loaded, or are being verified after such a load."""
+        is_verifying = now < self._until and any(map(self._replicas.pending, missing))
+        if is_verifying or self._covers(missing):
+            self._until = now + GRACE_S
+        return now < self._until
+
+    def has_advanced(self) -> bool:
+        """Return whether a load has come further than before, or is queued behind another model's responses."""
+        has_advanced = False
+        for node, load in self._replicas.loads().items():
+            furthest = self._furthest.get((node, load.layers), -1.0)
+            has_advanced |= overall(load) > furthest or load.stage == LOAD_WAITING
+            self._furthest[node, load.layers] = max(furthest, overall(load))
+        return has_advanced
+
+    def _covers(self, missing: Collection[LayerRange]) -> bool:
+        loads = self._replicas.loads().values()
+        loading = [load.layers for load in loads if any(map(load.layers.overlaps, missing))]
+        members = (member for layers in missing for member in self._replicas.members_overlapping(layers))
+        held = (layers for member in members if member.is_available and (layers := member.advert.offer.layers))
+        return bool(loading) and not absent(missing, [*loading, *held])
