@@ -502,11 +502,16 @@ class SpareService:
             self._emit(spare.layers, "dropped", f"are no longer a spare here: {why}")
             await spare.engine.aclose()
 
-    def _stand_by(self, _directory: Directory) -> None:
+    def _stand_by(self, directory: Directory) -> None:
         """Allow the disk-backed engines to sleep while idle, except those that the room needs to serve requests."""
+        # A spare that wakes takes KV memory from the responses that a draining node is still finishing.
+        has_sessions = self._served.engine is not None and self._served.engine.health().sessions > 0
+        draining = (peer for peer in directory.peers if peer.is_draining and peer.is_present and has_sessions)
+        finishing = [layers for peer in draining if (layers := peer.advert.offer.layers)]
         for spare in self._spares.values():
             if spare.engine is not None:
-                is_needed = self._is_awaited(spare) or trio.current_time() < spare.awake_until
+                is_awaited = self._is_awaited(spare) and bool(missing([*self._held(), *finishing], spare.layers))
+                is_needed = is_awaited or trio.current_time() < spare.awake_until
                 spare.engine.stand_by(not is_needed)
 
     def _show(self) -> None:
