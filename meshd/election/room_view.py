@@ -15,7 +15,7 @@ from meshd.planning.assign import order
 from meshd.planning.layout import EMPTY, Layout, is_exclusive
 from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
-from meshd.vocabulary import Advert, LayerRange, Loading, NodeId
+from meshd.vocabulary import LOAD_WAITING, Advert, LayerRange, Loading, NodeId
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,4 +166,5 @@ class ViewHistory:
             return None
         adverts = (advert for advert in (*self._adverts.values(), self.mine) if advert)
         awaits_qspec = loading.stage == "proving" and any(advert.offer.trial is not None for advert in adverts)
-        return loading.layers if awaits_qspec or now - since < self._settings.stalled_s else None
+        is_waiting = awaits_qspec or loading.stage == LOAD_WAITING
+        return loading.layers if is_waiting or now - since < self._settings.stalled_s else None

@@ -55,6 +55,10 @@ class ModelKv:
         self._asleep_at = -math.inf
         self._longest = lru_cache(maxsize=1)(self._find_longest)
 
+    @property
+    def total_bytes(self) -> int:
+        return self._kv_bytes
+
     def resize(self, kv_bytes: int) -> None:
         """Change the total KV budget, and redistribute it among the model's engines."""
         self._kv_bytes = kv_bytes

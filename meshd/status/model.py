@@ -85,6 +85,7 @@ class ReasonCode(_OpenEnum):
     GIVEN_UP = "given_up"  # The node will not retry automatically.
     NO_ENGINE = "no_engine"
     INSTALLING = "installing"  # The node is installing the engine.
+    WAITING = "waiting"  # Running responses of another model still need the memory.
     ENGINE_FAILED = "engine_failed"
     NO_MODEL = "no_model"  # The node will adopt the room's model once there is one.
     ELECTING = "electing"  # The layers have not been assigned yet.
@@ -114,6 +115,7 @@ class Reason:
 
 
 NO_REASON: Final = Reason(ReasonCode.NONE, "")
+AWAITS_RESPONSES: Final = Reason(ReasonCode.WAITING, "waiting for another model's responses to finish")
 DRAINED: Final = Reason(ReasonCode.DRAINED, "it is drained")  # Only the drained node knows the specific cause.
 UNLOADING: Final = Reason(ReasonCode.UNLOADING, "being unloaded")
 SEARCHING: Final = Reason(ReasonCode.SEARCHING, "the model is not here: looking for it among the neighbours")
@@ -194,7 +196,9 @@ def judge(host: HostFacts) -> ModelStatus:
     if host.serves:
         return ModelStatus(ModelState.READY)
     if host.loading is not None:
-        return ModelStatus(ModelState.LOADING)
+        return ModelStatus(
+            ModelState.LOADING, AWAITS_RESPONSES if host.loading.stage == ReasonCode.WAITING else NO_REASON
+        )
     if host.failure:
         return ModelStatus(ModelState.FAILED, Reason(ReasonCode.ENGINE_FAILED, host.failure))
     return _without_layers(host) if host.found else _without_model(host)
@@ -229,6 +233,7 @@ class ListedFacts:
     idle: bool = False  # The nodes that offer the model have unloaded it deliberately.
     awaited: bool = False  # A request or an operator is waiting for the model.
     arrives: bool = False  # Every layer is loaded or loading.
+    awaits_responses: bool = False  # A load waits for running responses of another model.
     hosted: bool = True  # A node offers the model, or is about to.
     troubles: Collection[Reason] = ()  # These are the reasons why some nodes do not serve the model.
     shortage: str = ""  # This explains why the remaining nodes cannot hold the model.
@@ -241,7 +246,7 @@ def judge_listed(model: ListedFacts) -> ModelStatus:
         return ModelStatus(ModelState.READY)
     is_under_way = model.awaited if model.idle else model.arrives
     if is_under_way:
-        return ModelStatus(ModelState.LOADING)
+        return ModelStatus(ModelState.LOADING, AWAITS_RESPONSES if model.awaits_responses else NO_REASON)
     if model.idle or ReasonCode.STOPPED in codes or not model.hosted:
         return ModelStatus(ModelState.IDLE)
     if ReasonCode.INSTALLING in codes:

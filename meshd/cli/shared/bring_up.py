@@ -47,8 +47,29 @@ def bring_up(
 
     `digest` identifies the exact model, if known. `named` is true if the user asked for the model by name, which makes
     the choice persistent. `from_disk` lets layers that do not fit in memory run from disk. `kv_type` changes the
-    model's KV cache type. Raises DoesNotFit if the room has too little memory.
+    model's KV cache type. Raises DoesNotFit if the room has too little memory, and warns if other models lose context.
     """
+    before = _contexts(client)
+    name = _load(client, wanted, digest, here=here, named=named, from_disk=from_disk, kv_type=kv_type)
+    for other, tokens in _contexts(client).items():
+        if other != name and tokens < before.get(other, 0):
+            warn(
+                f"the context of {other} fell from {before[other]} to {tokens} tokens, because {name} shares its memory:"
+                f" `meshd stop {name}{'' if here else ' --room'}` restores it"
+            )
+    return name
+
+
+def _contexts(client: Client) -> dict[str, int]:
+    """Return the context length of each model that is ready, in the room or on this node."""
+    rows: dict[str, OwnModel | ListedEntry] = {each.model: each for each in status_of(client).models}
+    rows |= listed_in(client) or {}
+    return {
+        name: row.context_length for name, row in rows.items() if row.context_length and row.state == ModelState.READY
+    }
+
+
+def _load(client: Client, wanted: str, digest: str, *, here: bool, named: bool, from_disk: bool, kv_type: str) -> str:
     name, listed = wanted.partition(",")[0], listed_in(client)
     # A newly started node lists a model in its status before it advertises the model.
     own = model_among(status_of(client).models, name)

@@ -20,7 +20,7 @@ REPORTS_S: Final = 8.0
 # Loading a model times out after this long without progress. That is enough to load one layer of a large model from a
 # memory card.
 STALL_S: Final = 900.0
-# This is the timeout for a download. It can be long, because the node detects a stalled download itself.
+# This is the timeout for a download or for running responses. It can be long, because the node detects their stalls.
 DOWNLOAD_S: Final = 24 * 3600.0
 
 
@@ -52,8 +52,7 @@ def waiting_for(own: OwnModel, hive: HiveDocument | None) -> Waiting | None:
     if own.state.is_halted and not all_is_arriving:
         return Waiting("starting", None, 0.0, f"{own.model} cannot be loaded: {own.reason}")
     if hive is not None and hive.arriving and not own.pull:
-        loading = Waiting("loading", _percent(hive.loaded_share), STALL_S, _stalled(own.model), share=hive.loaded_share)
-        return _on_trial(own.model, hive) or loading
+        return _on_trial(own.model, hive) or _loading(own, hive)
     if own.pull or own.reason_code == ReasonCode.FETCHING:
         stage = own.pull.stage if own.pull else "download"
         percent = round(100 * own.pull.progress) if own.pull else None
@@ -61,6 +60,12 @@ def waiting_for(own: OwnModel, hive: HiveDocument | None) -> Waiting | None:
     if hive is None or own.state.is_on_its_way:
         return Waiting("starting", None, STALL_S, _stalled(own.model))
     return Waiting("starting", None, ELECTION_S, _unassigned_error(own, hive))
+
+
+def _loading(own: OwnModel, hive: HiveDocument) -> Waiting:
+    if own.reason_code == ReasonCode.WAITING:
+        return Waiting(own.reason, None, DOWNLOAD_S, f"{own.model} is still {own.reason}")
+    return Waiting("loading", _percent(hive.loaded_share), STALL_S, _stalled(own.model), share=hive.loaded_share)
 
 
 def _on_trial(name: str, hive: HiveDocument | None) -> Waiting | None:

@@ -158,6 +158,7 @@ class ModelHost:
             memory=memory,
             processor=processor,
             busy=self._busy,
+            longer_than=self.chain.hops.longer_than,
         )
         self.kv_resizes = KvResizes(served, log)
         self.roster.changed.subscribe(lambda _directory: self.kv_resizes.look())

@@ -214,7 +214,7 @@ class StageLoader:
         weights: Weights,
         integrity: IntegrityService,
         roster: Roster,
-        kv_bytes: Callable[[], Awaitable[int]],
+        kv_bytes: Callable[[Callable[[str, float], None]], Awaitable[int]],
         kv: ModelKv,
     ) -> None:
         self._config, self._local, self._placement = config, local, placement
@@ -226,14 +226,14 @@ class StageLoader:
         served = self._local
         if served.rehearsal is not None:
             return self._synthetic_engine(
-                served.rehearsal, layers, generation, self._options(layers, await self._kv_bytes())
+                served.rehearsal, layers, generation, self._options(layers, await self._kv_bytes(progress))
             )
         await self._integrity.check_small_files()
         spawn = partial(self._spawn, layers, generation, progress=progress)
         prepare = partial(self._prepare, layers, progress)
         with suppress(WeightsDamaged):
             if await self._loads_while_fetching(layers):
-                return await spawn(await self._memory_options(layers), fetch=prepare)
+                return await spawn(await self._memory_options(layers, progress), fetch=prepare)
             return await spawn(await prepare())
         # The engine reported only the first damage that it found, so check all layers.
         await self._integrity.check_layers(layers, partial(progress, "checking"))
@@ -273,13 +273,13 @@ class StageLoader:
         else:
             await self._integrity.check_layers(layers, partial(progress, "checking"))
         draft_head_leaves, warnings = await self._draft_head(layers, partial(progress, "fetching"))
-        options = await self._memory_options(layers)
+        options = await self._memory_options(layers, progress)
         return replace(options, draft_head_leaves=draft_head_leaves, warnings=(*options.warnings, *warnings))
 
-    async def _memory_options(self, layers: LayerRange) -> WorkerOptions:
+    async def _memory_options(self, layers: LayerRange, progress: Callable[[str, float], None]) -> WorkerOptions:
         placement = self._placement
         return replace(
-            self._options(layers, await self._kv_bytes()),
+            self._options(layers, await self._kv_bytes(progress)),
             memory_bytes=(placement.capacity_mb + engine_of(self._local.spec.dtype).runtime_mb) * MB,
             gpus=placement.gpus,
             warnings=(placement.warning,) if placement.warning else (),

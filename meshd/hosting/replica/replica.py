@@ -1,7 +1,8 @@
 """Defines a replica (this node's part of one model) and the memory that a node's replicas share.
 
 A replica runs the model's election and the engines that it loads. Whenever an engine starts or stops, `NodeMemory`
-redistributes the KV cache memory, so that all models' weights and KV caches stay within the capacity.
+redistributes the KV cache memory, so that all models' weights and KV caches stay within the capacity. A new
+model first waits for the running responses that were promised a longer context than it leaves.
 """
 
 from __future__ import annotations
@@ -31,17 +32,20 @@ from meshd.inference.model_kv import ModelKv
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import EngineSupervisor, HandOver, Loader
 from meshd.links.interface import Links
+from meshd.models.sizes.kv_budget import tokens_held
 from meshd.models.storage.store import LocalModel
 from meshd.planning.away import stands_aside
 from meshd.planning.footprint import Sizes
 from meshd.planning.layout import EMPTY, Layout
 from meshd.planning.node_memory import GpuLedger, MemoryGrants, ModelUse, budget_bytes, divide_memory
 from meshd.planning.settings import ElectionSettings
-from meshd.vocabulary import Capability, LayerRange
+from meshd.ticks import tick
+from meshd.vocabulary import LOAD_WAITING, Capability, LayerRange, SessionId
 
 # A load waits at most this long for other models' engines to shrink their KV caches. A hung engine allocates no more
 # memory, and must not block the load.
 _RESIZE_TIMEOUT_S: Final = 10.0
+_POLL_S: Final = 0.25  # A load checks at this interval whether other models' responses have finished.
 _MEMORY_RETURN_DELAY_S: Final = 2.0  # The engines regain a draft model's memory within this time after it is unloaded.
 # KV cache memory that is reserved for a conversation's failover stays unavailable to draft models for this long,
 # because another turn may follow.
@@ -59,6 +63,7 @@ class NodeMemory:
         self.wanted_back = wanted_back
         self.settings = ElectionSettings.of(config)
         self._replicas: list[Replica] = []
+        self._started: set[Replica] = set()  # The other models have given up the memory of these replicas.
         self._lent_bytes = 0
         self._returned_at = -math.inf  # This is when a draft model was last unloaded.
         # This maps each (replica, KV bytes) reservation to its expiry time.
@@ -140,8 +145,9 @@ class NodeMemory:
     def divide(self) -> dict[Replica, int]:
         """Resize every engine's KV cache to its share of the memory, and return the shares in bytes."""
         shares = self._shares()
+        self._started &= shares.keys()
         for replica, kv_bytes in shares.items():
-            replica.resize(kv_bytes)
+            replica.resize(kv_bytes, may_defer=bool(shares.keys() - self._started - {replica}))
         return shares
 
     def _shares(self, more_bytes: int = 0) -> dict[Replica, int]:
@@ -153,8 +159,18 @@ class NodeMemory:
         models = [ModelUse(replica.footprint, replica.in_memory) for replica in self._replicas]
         return divide_memory(self._capacity_mb, self.settings, models, self._lent_bytes + more_bytes)
 
-    async def next_kv_bytes(self, replica: Replica) -> int:
-        """Return the KV cache bytes for a replica's next engine, once the other engines have shrunk or timed out."""
+    async def next_kv_bytes(self, replica: Replica, on_wait: Callable[[], None]) -> int:
+        """Return the KV cache bytes for a replica's next engine, once the other engines have shrunk or timed out.
+
+        ``on_wait`` is called while running responses of other models still need that memory.
+        """
+        # The second round is for responses that began before their entry nodes had learnt of the shorter context.
+        for _ in range(2):
+            running = self._displaced_by(replica)
+            while running := running & self._displaced_by(replica):
+                on_wait()
+                await tick(_POLL_S)
+        self._started.add(replica)
         self.divide()
         others = [other for other in self._replicas if other is not replica]
         deadline = trio.current_time() + _RESIZE_TIMEOUT_S
@@ -168,6 +184,11 @@ class NodeMemory:
                     other.footprint.spec.name,
                 )
         return self.divide()[replica]
+
+    def _displaced_by(self, replica: Replica) -> set[SessionId]:
+        """Return the other models' sessions that might not fit once the first engine of ``replica`` has started."""
+        shares = {} if replica in self._started else self.divide()
+        return {each for other, size in shares.items() if other is not replica for each in other.outgrowing(size)}
 
     @property
     def _assigned_bytes(self) -> int:
@@ -193,7 +214,7 @@ class Replica:
     """Manages this node's layers of one model: it negotiates the layer range with peers and runs the engines.
 
     The current engine, and any range that the node is about to load, are published in ``served``. ``busy`` returns
-    whether requests are using the layers.
+    whether requests are using the layers, and ``longer_than`` returns the sessions that may exceed a number of tokens.
     """
 
     def __init__(
@@ -209,7 +230,9 @@ class Replica:
         memory: NodeMemory,
         disk: DiskBudget,
         busy: Callable[[], bool],
+        longer_than: Callable[[int], set[SessionId]],
     ) -> None:
+        self._longer_than = longer_than
         self._roster, self._log, self._links = roster, log, links
         self._config, self._local, self._served, self._memory, self._busy = config, local, served, memory, busy
         self.footprint, self.placement = footprint_of(local), placement
@@ -327,12 +350,26 @@ class Replica:
             return replace(placement, gpus=(), warning=warning)
         return replace(placement, gpus=gpus)
 
-    async def kv_bytes(self) -> int:
+    async def kv_bytes(self, progress: Callable[[str, float], None]) -> int:
         """Return the KV cache size in bytes for the next engine, after the running engines have shrunk their caches."""
-        return await self._memory.next_kv_bytes(self)
+        return await self._memory.next_kv_bytes(self, partial(progress, LOAD_WAITING, 0.0))
 
-    def resize(self, kv_bytes: int) -> None:
-        self.kv.resize(kv_bytes)
+    def resize(self, kv_bytes: int, *, may_defer: bool) -> None:
+        """Set the KV budget. With ``may_defer``, only the advertised context shrinks while running responses need more."""
+        is_deferred = may_defer and bool(self.outgrowing(kv_bytes))
+        if not is_deferred:
+            self.kv.resize(kv_bytes)
+        if is_deferred or self._served.context_limit:
+            self._served.limit_context(self._context_with(kv_bytes))
+
+    def outgrowing(self, kv_bytes: int) -> set[SessionId]:
+        """Return the running sessions that might not finish if the KV budget fell to ``kv_bytes``."""
+        tokens = self._context_with(kv_bytes)
+        return self._longer_than(tokens) if tokens < self._context_with(self.kv.total_bytes) else set()
+
+    def _context_with(self, kv_bytes: int) -> int:
+        spec = self._local.spec
+        return min(spec.context, tokens_held(spec, self.in_memory[0], kv_bytes))
 
     def reclaim(self, tokens: int) -> bool:
         """Reserve enough KV cache for the failover of a conversation that is ``tokens`` long.

@@ -45,7 +45,7 @@ from meshd.planning.assign import smallest_layer_mb
 from meshd.planning.footprint import check_fit, unshardable_note
 from meshd.planning.settings import ElectionSettings
 from meshd.status.model import ENTRY_ONLY, NO_REASON, Reason, ReasonCode
-from meshd.vocabulary import Capability, LayerRange, NodeId
+from meshd.vocabulary import Capability, LayerRange, NodeId, SessionId
 
 # A tokenizer that failed to start is retried after this delay.
 RETRY_S: Final = 10.0
@@ -54,7 +54,7 @@ RETRY_S: Final = 10.0
 class ServingService:
     """Runs the tokenizer and the replica of the model ``local``, and publishes their state in ``served``.
 
-    Run it in a nursery. ``busy`` returns whether requests are using the layers.
+    Run it in a nursery. `Replica` describes ``busy`` and ``longer_than``.
     """
 
     def __init__(
@@ -74,6 +74,7 @@ class ServingService:
         memory: NodeMemory,
         processor: Placement,
         busy: Callable[[], bool],
+        longer_than: Callable[[int], set[SessionId]],
     ) -> None:
         self._roster = roster
         self._log = log
@@ -87,6 +88,7 @@ class ServingService:
         self._hand_over = hand_over
         self._memory = memory
         self._busy = busy
+        self._longer_than = longer_than
         self.served = served
         self.placement = processor  # The placement is the CPU until `run` has chosen the devices.
         self.integrity = IntegrityService(
@@ -221,6 +223,7 @@ class ServingService:
                 memory=self._memory,
                 disk=self._disk,
                 busy=self._busy,
+                longer_than=self._longer_than,
             )
             with self._memory.shared_with(replica):
                 self.served.changed.emit()

@@ -28,7 +28,7 @@ from meshd.planning.verdict import Fits, TooLarge, judge
 from meshd.status.coverage import absent
 from meshd.status.documents import HiveDocument
 from meshd.status.model import NO_REASON, ListedFacts, ModelState, Reason, judge_listed
-from meshd.vocabulary import MAX_MODELS, LayerRange
+from meshd.vocabulary import LOAD_WAITING, MAX_MODELS, LayerRange
 
 # This error is shown if a model may run partly from disk, but no node's disk is suitable.
 _NO_DISK: Final = (
@@ -87,11 +87,13 @@ class ListedStatusResolver:
         hive = views.hive_document(*view, known.digest)
         taken = bool(hive.entries)
         left_out = self._left_out.reasons(known.digest) or {}
+        directory = view[0].focused(known.digest)
         facts = ListedFacts(
             answers=(hive.is_whole or hive.runs_from_disk) and taken,
             idle=hive.idle,
-            awaited=views.is_awaited(present_members(view[0].focused(known.digest))),
+            awaited=views.is_awaited(present_members(directory)),
             arrives=hive.has_model and not hive.absent,
+            awaits_responses=any(load.stage == LOAD_WAITING for load in directory.loads(known.digest).values()),
             hosted=hive.has_model or self._is_chosen(known),
             troubles=left_out.values(),
             shortage="" if hive.is_whole or hive.idle else self._shortage(known, hive, left_out),

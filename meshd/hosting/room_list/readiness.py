@@ -40,7 +40,7 @@ from meshd.planning.settings import ELECTION_S, load_step_s
 from meshd.reconnect import RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.status.coverage import absent
 from meshd.status.model import ModelState, ReasonCode
-from meshd.vocabulary import LayerRange, ModelSpec, NodeId
+from meshd.vocabulary import LOAD_WAITING, LayerRange, ModelSpec, NodeId
 
 # A request fails if its model makes no loading progress for this long. The limit is long enough for another model's
 # protection from eviction to expire.
@@ -239,6 +239,8 @@ class Readiness:
                 self._arrived[known.name] = self._key(known)
                 return known
             wait.see(status)
+            if status.reason.code == ReasonCode.WAITING:
+                wait.note_progress()
             _raise_if_failed_or_stalled(known, status, wait)
             if status.state.loads_on_request and not has_asked:
                 if not (may_list or is_listed):
@@ -352,7 +354,7 @@ async def _until_loaded(host: ModelHost, residency: ResidencyService, wait: _Wai
     """Wait until a model's missing layers are available, or raise StageUnavailable when progress stops.
 
     Any load in the room counts as progress, because it may be the one that frees memory. Preparing the layers to run
-    from disk also counts.
+    from disk also counts, and so does a wait for running responses, which have their own timeouts.
     """
     furthest: dict[_Load, float] = {}
     spec = host.served.spec
@@ -361,7 +363,7 @@ async def _until_loaded(host: ModelHost, residency: ResidencyService, wait: _Wai
         if host.retirement is not Retirement.NONE:
             raise _reloading(host)
         for load, progress in _loads(host.roster.directory).items():
-            if progress > furthest.get(load, -1.0):
+            if progress > furthest.get(load, -1.0) or load[-1] == LOAD_WAITING:
                 furthest[load] = progress
                 wait.note_progress()
         if spec and trio.current_time() < wait.began + spare_start_s(host.roster.directory, spec, gaps):

@@ -153,6 +153,24 @@ def test_a_question_does_not_list_a_kept_model_that_is_not_offered_yet():
     room.post.assert_not_called()
 
 
+def test_run_says_how_much_context_another_model_loses(capsys):
+    def status(tokens, *added):
+        return sound.own(model="old", models=[{"model": "old", "state": "ready", "context_length": tokens}, *added])
+
+    documents = {
+        "/status": status(9000),
+        "/mesh/models": {"models": []},
+        "/mesh/peers": {"self": None, "peers": []},
+        "/mesh/hive?model=m": sound.hive(model="m"),
+    }
+
+    def load(*_args, **_options):
+        documents["/status"] = status(6000, {"model": "m", "state": "ready", "context_length": 6000})
+
+    bring_up(Mock(get=documents.get, post=load), "m", "", here=True, named=True)
+    assert "the context of old fell from 9000 to 6000 tokens" in capsys.readouterr().err
+
+
 def test_less_than_a_percent_of_a_large_model_is_progress():
     (own,) = read(StatusDocument, sound.own(model="m")).models
     further = {**BROKEN, "arriving": [{"layers": [2, 10], "progress": 0.504}]}

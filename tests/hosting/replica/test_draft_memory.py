@@ -43,7 +43,7 @@ class Layers:
     def hold(self, count):
         self.in_memory, self.occupied_bytes = [LayerRange(0, count)], count * 100 * MB
 
-    def resize(self, kv_bytes):
+    def resize(self, kv_bytes, may_defer):
         self.kv_bytes = kv_bytes
 
 

@@ -23,8 +23,11 @@ class Holder:
         self.kv = self
         self.pass_ends_at = trio.current_time() + pass_s
 
-    def resize(self, kv_bytes):
+    def resize(self, kv_bytes, may_defer):
         self.kv_bytes = kv_bytes
+
+    def outgrowing(self, kv_bytes):
+        return set()
 
     async def resized(self):
         if trio.current_time() < self.pass_ends_at:
@@ -42,7 +45,7 @@ async def test_it_waits_for_a_pass_and_names_the_model_that_is_late(tmp_path, ca
     with memory.shared_with(busy), memory.shared_with(idle):
         before = busy.kv_bytes
         with memory.shared_with(new):
-            kv_bytes = await memory.next_kv_bytes(new)
+            kv_bytes = await memory.next_kv_bytes(new, on_wait=pytest.fail)
             assert kv_bytes > 0
             assert busy.kv_bytes < before
     assert trio.current_time() - began == pytest.approx(waited_s)

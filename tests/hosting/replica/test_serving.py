@@ -47,6 +47,7 @@ def a_serving(config: Config, fetcher=None, directory=None) -> ServingService:
         memory=NodeMemory(config),
         processor=cpu_placement(config),
         busy=lambda: False,
+        longer_than=lambda _tokens: set(),
     )
 
 

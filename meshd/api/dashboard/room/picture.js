@@ -8,7 +8,7 @@ import { byName, isBlocked, layersOf, shownName, stateOf, STATES, symbolOf } fro
 
 const ROOMY = 3; // Compact cards are used above this many rows or columns.
 const MAX_LINKS = 60; // More lines than this would be unreadable.
-const LOADS = { claimed: "about to load", proving: "being verified" };
+const LOADS = { claimed: "about to load", waiting: "waiting for memory", proving: "being verified" };
 let view = null;
 let answer = null;
 
