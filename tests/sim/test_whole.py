@@ -21,6 +21,7 @@ BATCH = 10
 SMALL = ("--nodes", "4", "--faults-s", "12", "--watch-s", "5")  # about four seconds of CPU a seed
 DISKS = ("--mode", "disks", "--faults-s", "20")
 WIFI = ("--mode", "wifi", "--faults-s", "20", "--watch-s", "3")  # about three
+LONG = ("--mode", "long", "--faults-s", "20")
 TRACE_LINES = 150
 
 
@@ -105,6 +106,17 @@ def test_a_step_right_behind_a_question_about_its_progress_is_not_lost() -> None
 @pytest.mark.parametrize("batch", range(50))
 def test_many_seeds_with_bad_wifi(batch: int) -> None:
     _run(BASE + 5_000_000 + batch * BATCH, BATCH, *WIFI)
+
+
+@pytest.mark.slow
+def test_seeds_with_long_chats() -> None:
+    assert all(row["answered"] and row["faults"] for row in _run(BASE, 5, *LONG))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("batch", range(20))
+def test_many_seeds_with_long_chats(batch: int) -> None:
+    _run(BASE + 6_000_000 + batch * BATCH, BATCH, *LONG)
 
 
 @pytest.mark.slow

@@ -11,13 +11,14 @@ import sys
 import time
 
 from tests.sim.whole.disks import DisksScript
+from tests.sim.whole.long_chats import LongScript
 from tests.sim.whole.models import ModelsScript
 from tests.sim.whole.room_list import ListScript
 from tests.sim.whole.script import Plan, Script, run
 from tests.sim.whole.wifi import WifiScript
 
 MODES = ("live", "calm", "safety")
-SCRIPTS = {"models": ModelsScript, "list": ListScript, "disks": DisksScript, "wifi": WifiScript}
+SCRIPTS = {"models": ModelsScript, "list": ListScript, "disks": DisksScript, "wifi": WifiScript, "long": LongScript}
 
 
 def main() -> int:

@@ -1,0 +1,150 @@
+"""A long chat is never cut or refused for a passing reason. The room checks every token, finish reason and error code."""
+
+from functools import partial
+
+import pytest
+import trio
+
+from tests.sim.whole.asking import administer, call
+from tests.sim.whole.long_chats import LongScript, advertised
+from tests.sim.whole.models import story
+
+pytestmark = pytest.mark.slow
+
+long_story = partial(story, stage=LongScript, spares=True)
+HALVES = 80, 80
+
+
+def recoveries(attempt):
+    return [(each["reason"], each["from_disk"]) for each in attempt.wish.final["recoveries"]]
+
+
+@long_story
+async def test_a_chat_of_any_length_survives_an_outage(script):
+    entry, other = await script.build(HALVES, spares=True)
+    for share, seconds in ((0.9, 2), (0.6, 11), (0.3, 14), (0.9, 14)):
+        await script.chat(entry, share, partial(script.silence, other, seconds))
+        await script._settle()
+
+
+@long_story
+async def test_a_response_that_has_left_the_spare_can_fill_the_context(script):
+    entry, other = await script.build(HALVES, spares=True)
+    attempt = await script.chat(entry, 0.02, partial(script.silence, other, 8), tokens=int(0.9 * script.context))
+    assert recoveries(attempt)[:2] == [("silent", True), ("memory", False)]
+
+
+@long_story
+async def test_a_chat_that_outgrows_the_survivor_gets_an_error_that_names_the_lost_node(script):
+    entry, other = await script.build(HALVES, spares=True)
+    script.room.expects_answers = False
+    for faults in ([other.kill], []):
+        attempt = await script.chat(entry, 0.6, *faults)
+        assert attempt.error == "stage_unavailable"
+        assert f"only {entry.engine.info.kv_tokens} tokens" in attempt.message
+        assert f"{other.name} held layers" in attempt.message
+        assert trio.current_time() - attempt.began < 12
+
+
+@long_story
+async def test_a_long_prompt_waits_while_a_short_chat_runs_on_the_spare(script):
+    entry, other = await script.build(HALVES, spares=True)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(partial(script.chat, entry, 0.02, partial(script.silence, other, 15), tokens=200))
+        for _ in range(6):
+            await trio.sleep(4)
+            assert await advertised(entry) == script.context
+            nursery.start_soon(partial(script.chat, entry, 0.6, tokens=2))
+
+
+@long_story
+async def test_a_restarted_node_advertises_the_context_from_before_its_failure(script):
+    _, entry = await script.build(HALVES, spares=True)
+    await entry.kill()
+    await trio.sleep(8)
+    entry.disk.fastest_s = entry.disk.slowest_s = 15
+    script._start(entry)
+    await trio.sleep(6)
+    assert await advertised(entry) == script.context
+    await script.chat(entry, 0.9)
+
+
+@long_story
+async def test_a_response_waits_for_a_slow_restart_of_its_only_engine(script):
+    (alone,) = await script.build((160,), spares=True)
+    alone.disk.fastest_s = alone.disk.slowest_s = 150
+    await script.chat(alone, 0.9, partial(script.crash_engine, alone))
+
+
+@long_story
+async def test_a_chat_that_is_too_long_for_the_spare_waits_for_a_slow_restart(script):
+    entry, other = await script.build(HALVES, spares=True)
+    other.disk.fastest_s = other.disk.slowest_s = 70
+    await script.chat(entry, 0.9, partial(script.crash_engine, other))
+
+
+@long_story
+async def test_a_request_that_crashes_the_engine_twice_gets_an_error(script):
+    (alone,) = await script.build((160,), spares=True)
+    script.room.expects_answers = False
+    crash = partial(script.crash_engine, alone)
+    attempt = await script.chat(alone, 0.3, crash, crash)
+    assert "the engine of n1 failed twice" in attempt.message
+    assert (await script.chat(alone, 0.3)).wish.final
+
+
+@long_story
+async def test_a_response_ends_with_an_error_if_its_engine_cannot_restart(script):
+    (alone,) = await script.build((160,), spares=True)
+    script.room.expects_answers = False
+    alone.disk.failing = 1.0
+    attempt = await script.chat(alone, 0.3, partial(script.crash_engine, alone))
+    assert attempt.error == "stage_unavailable"
+
+
+@long_story
+async def test_a_spare_replaces_a_frozen_engine_within_seconds(script):
+    entry, other = await script.build(HALVES, spares=True)
+    attempt = await script.chat(entry, 0.1, partial(script.freeze_engine, other))
+    assert recoveries(attempt) == [("slow", True)]
+    assert attempt.wish.final["recoveries"][0]["stall_ms"] < 6000
+    await script._settle()
+    await script.chat(entry, 0.9, partial(script.freeze_engine, other))
+
+
+@long_story
+async def test_prefills_leave_the_disk_when_the_engine_returns(script):
+    entry, other = await script.build(HALVES, spares=True, disk_bytes_per_s=7e6)
+
+    async def prefill():
+        attempt = await script.chat(entry, 0.2, tokens=1)
+        assert any(hop["from_disk"] for hop in attempt.route)
+        assert not any(hop["from_disk"] for hop in attempt.wish.final["route"])
+
+    await script.crash_engine(other)
+    await trio.sleep(1)
+    async with trio.open_nursery() as nursery:
+        for _ in range(3):
+            nursery.start_soon(prefill)
+
+
+@long_story
+async def test_a_long_response_finishes_on_a_draining_node(script):
+    entry, other = await script.build(HALVES, spares=True)
+    await script.chat(entry, 0.55, partial(administer, other, "drain"), tokens=300)
+
+
+@long_story
+async def test_another_model_waits_for_a_response_that_needs_its_memory(script):
+    (alone,) = await script.build((170,), spares=True)
+
+    async def load():
+        await administer(alone, "load", model="hash:8,layer_mb=1")
+        await trio.sleep(10)
+        assert await advertised(alone) < 0.6 * script.context
+        assert (await call(alone, "/status"))["models"][1]["loading"]["stage"] == "waiting"
+        assert (await call(alone, "/chain", {"model": "hash:8", "prompt": "Hi", "max_tokens": 2}))["text"]
+        assert not script.room.under_way
+
+    await script.chat(alone, 0.6, load, tokens=300)
+    assert await advertised(alone) == alone.engine.info.kv_tokens
