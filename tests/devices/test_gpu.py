@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import patch
@@ -108,6 +109,18 @@ def test_a_gpu_that_loads_but_dies_in_every_answer_is_left(tmp_path, backend, mo
         assert "failed twice while it computed" in user.gets_an_answer_from_the_processor(model)
 
 
+def test_a_prompt_that_trips_the_drivers_watchdog_finishes_on_the_gpu(tmp_path, backend, model):
+    counts = Counts.create(tmp_path / "counts")
+    with Newcomer(tmp_path, gpu.variables(backend, StandIn(counts=tmp_path / "counts"))) as user:
+        user.gets_an_answer(model)
+        assert user.types("ask", "word " * 700, "--max-tokens", "4").returncode == 0
+        counts.watchdog_pairs = counts.most_pairs - 1
+        done = user.types("ask", "work " * 700, "--max-tokens", "4")
+        assert done.returncode == 0, done.stderr
+        status = user.get("/status")
+        assert (status["device"], "smaller batches" in str(status["warnings"])) == ("vulkan", True)
+
+
 # --- an explicit device -----------------------------------------------------------------------------------------------
 
 
@@ -153,6 +166,25 @@ def test_the_installer_keeps_an_archive_only_if_its_gpu_computes(
     assert [install_engine("gguf", LlamaSources(str(tmp_path))).how for _ in range(2)] == [f"from {taken}", ""]
     said = capsys.readouterr().err
     assert (said.count("fetching gpu"), said.count("not taken: gpu: ")) == (1, 0 if taken == "gpu" else 2)
+
+
+def test_a_build_whose_backend_lacks_its_runtime_is_reported(tmp_path, backend, model, monkeypatch, capsys):
+    build = shutil.copytree(location.library_folder(), tmp_path / "llama-b1", symlinks=True)
+    runtime = tmp_path / "cudart-llama-b1-bin-ubuntu-cuda-12.8-x64" / "libcudart.so.12"
+    runtime.parent.mkdir()
+    run(gpu.COMPILER, "-shared", "-o", runtime, f"-Wl,-soname,{runtime.name}", "-xc", os.devnull)
+    gpu.build(build, "-Wl,--no-as-needed,-rpath,$ORIGIN", runtime)
+    with Newcomer(tmp_path, {"MESHD_DEVICE": "", "LLAMA_CPP_LIB_PATH": str(build)}) as user:
+        assert runtime.name in user.gets_an_answer_from_the_processor(model)
+
+    monkeypatch.setenv("MESHD_TEST_GPUS", str(StandIn()))
+    monkeypatch.setattr("meshd.install.engines._add_reference", lambda _sources: None)
+    keep_engines_in(tmp_path / "engines", monkeypatch)
+    install_engine("gguf", LlamaSources(), str(build))
+    assert "does not load" not in capsys.readouterr().err
+    runtime.unlink()
+    install_engine("gguf", LlamaSources(), str(build))
+    assert f"loses its GPU: {backend.name} does not load: {runtime.name}" in capsys.readouterr().err
 
 
 # --- backends that work -----------------------------------------------------------------------------------------------

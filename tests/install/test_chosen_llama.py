@@ -16,6 +16,7 @@ from meshd.fleet.device.library import install_chosen
 from meshd.fleet.packages.llama_builds import LlamaBuilds
 from meshd.inference.engines import forget_installed
 from meshd.inference.llama_engine import location
+from meshd.inference.llama_engine.conformance.identity import library_name
 from meshd.install import archives, bootstrap, chosen_llama, llama, offer, release_hashes, shell
 from meshd.install.archives import GPU_LOSS, Platform, Trial, TrialFailed
 from meshd.install.bootstrap import InstallFailed
@@ -197,6 +198,13 @@ def test_a_build_that_loses_the_gpu_is_refused_from_a_peer_and_a_warning_locally
     github.install(old)
     assert github.install(new, gpu=True) == "new"
     assert "warning: this device loses its GPU" in capsys.readouterr().err
+
+
+def test_an_engine_reports_the_name_of_the_chosen_library(github, monkeypatch):
+    github.publish()
+    github.install(TAG)
+    monkeypatch.setattr(location, "loading_folder", location.library_folder)
+    assert library_name() == TAG
 
 
 def test_the_systems_libraries_are_not_copied(github):
