@@ -20,6 +20,8 @@ from tests.models.tiny_gguf import stored
 
 pytestmark = pytest.mark.gguf
 
+FIXED_DEPTH = ("maion-coder", "metis16")  # llama.cpp's test cannot write these with six layers.
+
 
 @pytest.fixture(autouse=True)
 def _one_thread(monkeypatch):
@@ -52,5 +54,5 @@ def test_a_shard_updates_a_cache_that_its_graph_has_renamed(tmp_path):
 @pytest.mark.soak
 @pytest.mark.parametrize("name", [name for name, verdict in documented().items() if verdict != "refused"])
 def test_every_range_of_an_architecture_passes(tmp_path, name):
-    for source in library_ggufs(tmp_path, f"^{name}$", layers=6)[name]:
+    for source in library_ggufs(tmp_path, f"^{name}$", layers=0 if name in FIXED_DEPTH else 6)[name]:
         assert rejections(source) == {}
