@@ -11,6 +11,7 @@ import threading
 from collections import Counter
 
 import anthropic
+import jsonschema
 import numpy as np
 import ollama
 import openai
@@ -26,7 +27,7 @@ from meshd.models.formats.qspec import QspecFile
 from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import MB, LayerRange
 from tests.devices.machines.cgroup import memory_limit
-from tests.devices.supplies.trained_models import FILES, write_two_layers_of_qwen36
+from tests.devices.supplies.trained_models import FILES, granite, write_two_layers_of_qwen36
 from tests.election.admission.smollm2_probe import every_choice, expectation, probe
 from tests.election.admission.stage_engine import StageEngine
 from tests.models.tiny_gguf import whole_logits
@@ -175,6 +176,48 @@ def test_a_large_model_with_experts_is_written_once(tmp_path):
     assert QspecFile(model.qspec, model.spec).noise
     shutil.rmtree(tmp_path)
     assert ratio <= 1.2
+
+
+SEARCH = {
+    "type": "object",
+    "properties": {"regex": {"type": "string"}, "limit": {"type": "integer"}, "kind": {"enum": ["py", "js"]}},
+    "required": ["regex", "limit"],
+    "additionalProperties": False,
+}
+SEARCHES = [
+    r"Search for the regex \d+\.\d+, with limit 3.",
+    'Search the Python files for "main", with limit "5".',
+    r"Search for os\.path in Rust files.",
+    "Search for TODO and for FIXME, two hits each.",
+    r"Search for \bfoo\(, without a limit.",
+]
+
+
+def chosen_calls(url, count):
+    """Return ``count`` or more finished calls that the model chooses to make."""
+    tools = [{"type": "function", "function": {"name": "search", "description": "Search files.", "parameters": SEARCH}}]
+    calls = []
+    with openai.OpenAI(base_url=f"{url}/v1", api_key="none", timeout=PATIENCE_S) as client:
+        for seed, question in enumerate(SEARCHES * 20):
+            messages = [{"role": "user", "content": question}]
+            made = client.chat.completions.create(
+                model="granite", messages=messages, tools=tools, n=5, seed=5 * seed, temperature=0.8, max_tokens=80
+            )
+            finished = [each.message for each in made.choices if each.finish_reason == "tool_calls"]
+            calls += [call.function for message in finished for call in message.tool_calls]
+            print(len(calls), "calls;", [each.finish_reason for each in made.choices])
+            if len(calls) >= count:
+                return calls
+    raise AssertionError(f"the model made only {len(calls)} calls")
+
+
+def test_a_hundred_calls_that_granite_chooses_fit_their_schema(tmp_path):
+    with room_of(pull(granite(), tmp_path, "granite")) as room:
+        node = room.add("n1", "--capacity-mb", "2500")
+        room.wait(timeout_s=PATIENCE_S)
+        for call in chosen_calls(node.url, 100):
+            assert call.name == "search"
+            jsonschema.validate(json.loads(call.arguments), SEARCH)
 
 
 @pytest.fixture(scope="module")
