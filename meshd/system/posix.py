@@ -161,8 +161,8 @@ def worker_input(sock: socket.socket, pid: int) -> bytes:  # noqa: ARG001
 def worker_socket(number: str) -> socket.socket:
     """In a child process, return the inherited socket with the file descriptor ``number``."""
     # A daemon with many connections passes a descriptor above 1023, which select() rejects. A duplicate gets a low one.
-    with socket.socket(fileno=int(number)) as inherited:
-        return inherited.dup()
+    # The original stays open and inheritable, because a sleeping worker executes itself again with the same arguments.
+    return socket.socket(fileno=os.dup(int(number)))
 
 
 def is_running(pid: int) -> bool:

@@ -145,6 +145,7 @@ resource.setrlimit(resource.RLIMIT_NOFILE, (256, 2000))
 system.prepare_daemon()
 ours, theirs = socket.socketpair()
 select.select([system.worker_socket(os.dup2(theirs.fileno(), 1500))], [], [], 0)
+assert os.get_inheritable(1500)
 print(system.open_file_limit())
 """
     with python(code) as child:

@@ -161,8 +161,7 @@ class WorkerLink:
 
     @contextlib.contextmanager
     def silenced(self) -> Iterator[None]:
-        """Suspend heartbeats and make the socket inheritable, so that the worker can exec without leaving a partial frame."""
-        self._socket.set_inheritable(True)
+        """Suspend heartbeats, so that the worker can exec without leaving a partial frame."""
         with self._writing:
             yield
 
