@@ -509,6 +509,11 @@ class Offer:
         return self.capability_version >= 5
 
     @property
+    def has_all_api_routes(self) -> bool:
+        """Whether the node can serve any request that a remote device forwards to it."""
+        return self.capability_version >= 5
+
+    @property
     def checks_calls(self) -> bool:
         """Whether the node applies `Constraint.lazy_grammar` when it runs the last pipeline stage."""
         return self.capability_version >= 6

@@ -12,7 +12,6 @@ from meshd.planning.room import Room
 from meshd.planning.settings import ElectionSettings
 from meshd.planning.verdict import Fits, judge
 from meshd.status.coverage import missing
-from meshd.vocabulary import CAPABILITY_VERSION
 
 
 def is_away(directory: Directory) -> bool:
@@ -80,7 +79,7 @@ def has_current_entry(directory: Directory, digest: str) -> bool:
     Older versions lack some API routes and ignore newer settings.
     """
     offers = (peer.advert.offer for peer in directory.peers if peer.is_here and peer.advert.entry)
-    return any(offer.digest == digest and offer.capability_version >= CAPABILITY_VERSION for offer in offers)
+    return any(offer.digest == digest and offer.has_all_api_routes for offer in offers)
 
 
 def can_serve_alone(directory: Directory, digest: str) -> bool:

@@ -71,7 +71,7 @@ def test_it_goes_to_the_site_of_the_layers_and_not_to_a_nearer_traveller():
     assert [each.advert.name for each in entries(room(SERVER, DOOR, companion), "d")] == ["b", "c"]
 
 
-@pytest.mark.parametrize(("version", "goes"), [(0, False), (CAPABILITY_VERSION - 1, False), (CAPABILITY_VERSION, True)])
+@pytest.mark.parametrize(("version", "goes"), [(0, False), (4, False), (5, True), (CAPABILITY_VERSION, True)])
 def test_it_stays_here_if_home_would_understand_less_of_it(version, goes):
     directory = room(LAPTOP, node("b", source=VPN, layers=LayerRange(0, 30), version=version, **FAR))
     local, own = Mock(directory=lambda: directory), Mock()
