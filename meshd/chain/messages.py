@@ -399,7 +399,8 @@ class Lost(_OfAttempt, frozen=True):
     """Reports that the hop for ``layers`` on ``node`` cannot continue with ``attempt``.
 
     ``passing`` marks a temporary condition. With FULL, other sessions or a draft model will free memory, and the
-    request may wait indefinitely. With RESET, the sender has reconnected to ``node``, and only messages were lost.
+    request may wait indefinitely. With RESET, the sender has reconnected to ``node``, and only messages were lost. With
+    STALE, the node is restarting its engine.
     """
 
     KIND = "chain.lost"

@@ -1,6 +1,7 @@
 """A long chat is never cut or refused for a passing reason. The room checks every token, finish reason and error code."""
 
 from functools import partial
+from unittest import mock
 
 import pytest
 import trio
@@ -81,6 +82,16 @@ async def test_a_chat_that_is_too_long_for_the_spare_waits_for_a_slow_restart(sc
     entry, other = await script.build(HALVES, spares=True)
     other.disk.fastest_s = other.disk.slowest_s = 70
     await script.chat(entry, 0.9, partial(script.crash_engine, other))
+
+
+@long_story
+async def test_a_request_that_arrives_before_the_news_of_a_crash_waits_for_the_restart(script):
+    entry, other = await script.build(HALVES, spares=False)
+    async with trio.open_nursery() as nursery:
+        with mock.patch.object(other.daemon.network.gossip, "set_advert"):
+            await script.crash_engine(other)
+            nursery.start_soon(partial(script.chat, entry, 0.02, tokens=2))
+            await trio.sleep(1)
 
 
 @long_story

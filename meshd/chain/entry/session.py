@@ -415,10 +415,12 @@ class Session:
             if attempt is self._current:
                 self.reconnected(lost.node, now)
             return []
-        if lost.passing:
-            self._rerouter.record_temporary_shortage(now)
-        elif lost.why in (LossReason.ENGINE, LossReason.STALE):
+        # Older releases do not say whether their engine is restarting, so a running response assumes that it is.
+        is_restarting = lost.why is LossReason.STALE and (lost.passing or self._steps.begun)
+        if lost.why is LossReason.ENGINE or is_restarting:
             self._rerouter.engine_lost(hop, lost.why, now)
+        elif lost.passing:
+            self._rerouter.record_temporary_shortage(now)
         elif lost.why is LossReason.FULL and attempt is self._current and joined(self.route, lost.node) != self.route:
             return self._merge(lost, now)
         return self._lose({lost.node}, lost.why, source, now)

@@ -179,6 +179,7 @@ class HopTable:
         self.spares: Mapping[int, HeldLayers] = {}
         self.engine_tick = 0
         self.is_frozen = False
+        self.is_restarting = False  # This is True while the in-memory engine has failed or is being loaded.
         self.computing = 0
         self.defers_sessions = False
         # This callback returns how many positions a failover could restore from the replicated KV cache.
@@ -426,7 +427,7 @@ class HopTable:
             freed = self._evict_or_preempt(step.session, step.plan.rank, now)
             why, detail = LossReason.FULL, self._crowded()
         may_wait = self.defers_sessions or step.end > step.plan.prompt_len
-        passing = why is LossReason.FULL and bool(detail and step.plan.rank) and may_wait
+        passing = bool(step.plan.rank) and may_wait if why is LossReason.FULL else self.is_restarting
         if not detail:
             why, detail = LossReason.FULL, self._too_long(step)
             passing = bool(detail) and self.reclaim(step.reserve_tokens)

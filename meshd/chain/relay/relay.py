@@ -165,6 +165,7 @@ class Relay:
         served = self._served
         self.hops.held = _held_by(served.engine) if served.engine else None
         self.hops.spares = {generation: _held_by(engine) for generation, engine in served.spares.items()}
+        self.hops.is_restarting = not served.engine and bool(served.stage.reason or served.stage.loading)
         self.hops.computing = len(self._stops)
         if isinstance(message, Ask):
             self.hops.engine_tick = sum(engine.health().tick for engine in served.engines)
