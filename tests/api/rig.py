@@ -96,6 +96,7 @@ class Rig:
     pass_on: Any = None
     vision: Any = None
     on_demand: Any = None
+    max_sessions: int | None = None
     news: Wakeup = field(default_factory=Wakeup)
     log: EventLog = field(default_factory=lambda: EventLog(N1, "n1", out=io.StringIO()))
     routes: list[Route] = field(default_factory=list)  # beyond the application's own
@@ -140,7 +141,7 @@ def served(
 
     async def main() -> None:
         server = HttpServer(
-            app(rig.node(), guards, more_routes=rig.routes, on_demand=rig.on_demand),
+            app(rig.node(), guards, more_routes=rig.routes, on_demand=rig.on_demand, max_sessions=rig.max_sessions),
             await listen([LOOPBACK]),
             limits,
             tls=tls,

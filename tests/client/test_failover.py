@@ -121,6 +121,7 @@ def test_a_stream_that_is_closed_ends_the_request(door: Door) -> None:
 def test_any_number_of_streams_at_a_time() -> None:
     """Each has its own connection: one that had to wait for another's would take the entries for silent."""
     one, many = rig(hold_at=1), 104
+    one.max_sessions = many
 
     async def main(url: str) -> None:
         begun = set[int]()

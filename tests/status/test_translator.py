@@ -34,7 +34,7 @@ FOREIGN = {
     "api/dialects/service.py": (1, "a field's name, to be replaced by the client's"),
     "cli/app.py": (3, "click"),
     "fleet/arguments.py": (1, "argparse"),
-    "inference/gpu_trial.py": (1, "a GPU's driver"),
+    "inference/gpu_trial.py": (2, "a GPU's driver"),
     "inference/worker/decoding/masks.py": (1, "llguidance"),
     "install/bootstrap.py": (1, "OpenSSL"),
     "links/handshake.py": (2, "OpenSSL"),
