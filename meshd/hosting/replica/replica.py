@@ -2,7 +2,7 @@
 
 A replica runs the model's election and the engines that it loads. Whenever an engine starts or stops, `NodeMemory`
 redistributes the KV cache memory, so that all models' weights and KV caches stay within the capacity. A new
-model first waits for the running responses that were promised a longer context than it leaves.
+model first announces the context that it leaves, and waits for the responses that were promised a longer one.
 """
 
 from __future__ import annotations
@@ -164,6 +164,11 @@ class NodeMemory:
 
         ``on_wait`` is called while running responses of other models still need that memory.
         """
+        if replica not in self._started and any(
+            other is not replica and other.loses_context(size) for other, size in self.divide().items()
+        ):
+            # Entry nodes learn of the shorter context, and the requests that they have already accepted arrive.
+            await trio.sleep(self.settings.quiet_s)
         # The second round is for responses that began before their entry nodes had learnt of the shorter context.
         for _ in range(2):
             running = self._displaced_by(replica)
@@ -355,17 +360,21 @@ class Replica:
         return await self._memory.next_kv_bytes(self, partial(progress, LOAD_WAITING, 0.0))
 
     def resize(self, kv_bytes: int, *, may_defer: bool) -> None:
-        """Set the KV budget. With ``may_defer``, only the advertised context shrinks while running responses need more."""
-        is_deferred = may_defer and bool(self.outgrowing(kv_bytes))
+        """Set the KV budget. With ``may_defer``, a budget that shortens the context is only advertised for now."""
+        is_deferred = may_defer and self.loses_context(kv_bytes)
         if not is_deferred:
             self.kv.resize(kv_bytes)
         if is_deferred or self._served.context_limit:
             self._served.limit_context(self._context_with(kv_bytes))
 
+    def loses_context(self, kv_bytes: int) -> bool:
+        """Return whether the running engine would hold a shorter context if the KV budget fell to ``kv_bytes``."""
+        is_shorter = self._context_with(kv_bytes) < self._context_with(self.kv.total_bytes)
+        return is_shorter and self._served.engine is not None
+
     def outgrowing(self, kv_bytes: int) -> set[SessionId]:
         """Return the running sessions that might not finish if the KV budget fell to ``kv_bytes``."""
-        tokens = self._context_with(kv_bytes)
-        return self._longer_than(tokens) if tokens < self._context_with(self.kv.total_bytes) else set()
+        return self._longer_than(self._context_with(kv_bytes)) if self.loses_context(kv_bytes) else set()
 
     def _context_with(self, kv_bytes: int) -> int:
         spec = self._local.spec

@@ -26,6 +26,9 @@ class Holder:
     def resize(self, kv_bytes, may_defer):
         self.kv_bytes = kv_bytes
 
+    def loses_context(self, kv_bytes):
+        return False
+
     def outgrowing(self, kv_bytes):
         return set()
 
