@@ -345,6 +345,7 @@ class Spare(Struct, frozen=True, array_like=True):
     layout: Annotated[str, Meta(max_length=32)] = ""
     layer_ms_1: Annotated[float, Meta(ge=0, lt=1e9)] = 0.0
     layer_ms_64: Annotated[float, Meta(ge=0, lt=1e9)] = 0.0
+    kv_tokens: Annotated[int, Meta(ge=0, le=1 << 40)] = 0  # This applies once the spare serves. Older releases omit it.
 
     @property
     def proven(self) -> bool:

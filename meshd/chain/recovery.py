@@ -488,16 +488,27 @@ class ReplacementPolicy:
         found = self._reroute(route, replaceable, reason, tiers, now, spares=spares) if replaceable else None
         return None if found is None or found.missing else found
 
-    def before(self, route: Route, draining: Set[NodeId], now: float) -> Rerouted | None:
-        """Return a route without the ``draining`` nodes, or None."""
+    def before(self, route: Route, draining: Set[NodeId], now: float, *, max_length: int) -> Rerouted | None:
+        """Return a route without the ``draining`` nodes for a session of up to ``max_length`` tokens, or None.
+
+        A session that might outgrow a spare finishes where it is, unless its node has failed verification.
+        """
         found = self._reroute(route, draining, "drain", [draining | self._failures.avoid(now), draining], now)
         if found.missing and all(map(self._replicas.must_leave, draining)):
             found = self._reroute(route, draining, "drain", [draining], now, spares=True)
+            may_stay = all(member and member.admitted is not False for member in map(self._replicas.member, draining))
+            if may_stay and any(self._outgrows_spare(hop, max_length) for hop in found.route if hop not in route):
+                return None
         if not all(swap.exact or self._replicas.must_leave(swap.source) for swap in found.swaps):
             return None
         new = {hop.node_id for hop in found.route} - {hop.node_id for hop in route}
         # Never migrate to a node that is itself shedding load, or two such nodes could pass a request back and forth.
         return None if found.missing or not found.swaps or any(map(self._replicas.draining, new)) else found
+
+    def _outgrows_spare(self, hop: Hop, tokens: int) -> bool:
+        member = self._replicas.member(hop.node_id)
+        spares = member.advert.offer.spares if member else ()
+        return any(spare.generation == hop.generation and 0 < spare.kv_tokens < tokens for spare in spares)
 
     def into_memory(self, route: Route, tokens: int, now: float, *, exactly: bool) -> Rerouted | None:
         """Return a route that replaces spares with in-memory replicas for a session of ``tokens``, or None.

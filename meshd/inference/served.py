@@ -171,9 +171,9 @@ class ServedModel:
 
     def _offered_spare(self, engine: Engine) -> Spare:
         info = engine.info
-        return Spare(
-            info.layers, info.generation, info.arith, self.layout_of(engine), info.layer_ms_1, info.layer_ms_64
-        )
+        speeds = info.layer_ms_1, info.layer_ms_64
+        kv_tokens = max(1, min(info.kv_tokens, info.spec.context))
+        return Spare(info.layers, info.generation, info.arith, self.layout_of(engine), *speeds, kv_tokens)
 
     def offers(self) -> tuple[Offer, ...]:
         """Return this model's entry for the node's advertisement, or nothing if the node does not have the model."""

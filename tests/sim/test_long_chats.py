@@ -146,6 +146,26 @@ async def test_a_long_response_finishes_on_a_draining_node(script):
 
 
 @long_story
+async def test_a_response_that_may_outgrow_the_spare_stays_on_a_draining_node(script):
+    entry, other = await script.build(HALVES, spares=True)
+    await script.chat(entry, 0.02, partial(administer, other, "drain"), tokens=int(0.55 * script.context))
+
+
+@long_story
+async def test_another_model_waits_for_a_request_that_has_not_reached_the_node(script):
+    holder, entry = await script.build((170, 0), spares=True)
+    served, shrunk = holder.host.served, trio.Event()
+    served.changed.subscribe(lambda: served.offers()[0].kv_tokens < script.context and shrunk.set())
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(partial(administer, holder, "load", model="hash:8,layer_mb=1"))
+        with mock.patch.object(holder.daemon.network.gossip, "set_advert"):
+            with trio.fail_after(20):
+                await shrunk.wait()
+            await trio.sleep(0.3)
+            await script.chat(entry, 0.9)
+
+
+@long_story
 async def test_another_model_waits_for_a_response_that_needs_its_memory(script):
     (alone,) = await script.build((170,), spares=True)
 

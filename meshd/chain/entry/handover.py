@@ -33,7 +33,8 @@ class _Prepared:
 class Handover:
     """Finds a better route for one request and tracks when it is ready. Only one route is prepared at a time."""
 
-    def __init__(self, replicas: Replicas, replacements: ReplacementPolicy, now: float) -> None:
+    def __init__(self, replicas: Replicas, replacements: ReplacementPolicy, max_length: int, now: float) -> None:
+        self._max_length = max_length  # The prompt and the response together have at most this many tokens.
         self._replicas = replicas
         self._replacements = replacements
         self._prepared: _Prepared | None = None
@@ -60,7 +61,7 @@ class Handover:
             return None
         if draining := {node for node in current.nodes if self._replicas.draining(node)}:
             self._search_at = now + _SEARCH_INTERVAL_S
-            return self._replacements.before(current.route, draining, now)
+            return self._replacements.before(current.route, draining, now, max_length=self._max_length)
         if any(hop.from_disk for hop in current.route):
             self._search_at = now + _SEARCH_INTERVAL_ON_DISK_S
             exact = [*(each.exact for each in recoveries), *(each.exact for each in current.swaps)]

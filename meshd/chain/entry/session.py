@@ -140,7 +140,7 @@ class Session:
             self._steps, self.pipeline, chunk_rows=chunk_rows, window_rows=window_rows, expires=self._clock.expires
         )
         self._attempts = Attempts(route, now)
-        self._handover = Handover(replicas, replacements, now)
+        self._handover = Handover(replicas, replacements, len(request.prompt) + request.max_tokens, now)
         self._contacts = Contacts(session, self_id, replicas.far_ms)
         self._rerouter = Rerouter(
             self._steps, self._clock, replicas, replacements, route, shortage=shortage, spare_start_s=spare_start_s

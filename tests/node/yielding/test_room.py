@@ -40,7 +40,7 @@ def moved(directory, standby=None):
         replicas.stand_by(WHOLE, [(routing.node(standby), WHOLE)])
     if not replicas.draining(routing.node(1)):
         return None
-    found = ReplacementPolicy(directory.self_id, replicas).before(through(1), {routing.node(1)}, 0.0)
+    found = ReplacementPolicy(directory.self_id, replicas).before(through(1), {routing.node(1)}, 0.0, max_length=8)
     return found and found.route[0].node_id
 
 
