@@ -72,16 +72,12 @@ def _held_by_peers(directory: Directory, digest: str) -> int:
 def _widest(
     directory: Directory, digest: str, num_layers: int, tokens_at: Callable[[Member, LayerRange], int]
 ) -> tuple[int, frozenset[NodeId]]:
-    holders = [
-        (tokens_at(member, layers), member.node_id, layers)
-        for member in directory.members.values()
-        if _present(member) and member.advert.offer.digest == digest and (layers := member.advert.offer.layers)
-    ]
+    holders = [(tokens_at(member, layers), member.node_id, layers) for member, layers in _loaded(directory, digest)]
     # Layers that no node has in memory can be run from disk by another node (a spare). Their context length is that of
     # the spare's own in-memory layers.
     holders += [
         (spare.advert.offer.kv_tokens, spare.node_id, part)
-        for gap in coverage.missing((layers for _, _, layers in holders), LayerRange(0, max(num_layers, 1)))
+        for gap in _gaps(directory, digest, num_layers)
         for spare in directory.spares(digest)
         if spare.advert.offer.layers and (part := spare.advert.offer.layers.within(gap))
     ]
@@ -95,11 +91,17 @@ def _widest(
     return 0, frozenset()
 
 
-def _is_in_memory(directory: Directory, spec: ModelSpec) -> bool:
-    offers = (member.advert.offer for member in directory.members.values() if _present(member))
-    return not coverage.missing(
-        (each.layers for each in offers if each.digest == spec.digest and each.layers), spec.whole
-    )
+def _loaded(directory: Directory, digest: str) -> list[tuple[Member, LayerRange]]:
+    return [
+        (member, layers)
+        for member in directory.members.values()
+        if _present(member) and member.advert.offer.digest == digest and (layers := member.advert.offer.layers)
+    ]
+
+
+def _gaps(directory: Directory, digest: str, num_layers: int) -> list[LayerRange]:
+    """Return the layers that no usable node has in memory."""
+    return coverage.missing((layers for _, layers in _loaded(directory, digest)), LayerRange(0, max(num_layers, 1)))
 
 
 def _present(member: Member) -> bool:
@@ -150,7 +152,7 @@ class AnnouncedContext:
         """
         tokens, nodes = best_route(directory, spec)
         # A node whose spare has just been woken still advertises the length that it had before.
-        is_on_spares = bool(tokens) and self._is_broken(directory) and not _is_in_memory(directory, spec)
+        is_on_spares = bool(tokens and self._is_broken(directory) and _gaps(directory, spec.digest, spec.num_layers))
         if is_on_spares or (tokens < self._tokens and self._may_recover(directory, has_route=bool(tokens))):
             is_reloading = not self._gone(directory) and directory.loads(spec.digest)
             self._short_since = now if is_reloading else min(self._short_since, now)

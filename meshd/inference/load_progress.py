@@ -1,10 +1,11 @@
-"""Combines the progress of each phase of loading layers into one fraction from 0 to 1. This module does no I/O."""
+"""Measures the progress of loading layers, across the phases of a load. This module does no I/O."""
 
 from __future__ import annotations
 
+from collections.abc import Hashable, Iterable
 from typing import Final
 
-from meshd.vocabulary import Loading
+from meshd.vocabulary import LOAD_WAITING, Loading
 
 # The overall progress has this value when the layers are loaded but not yet verified by peers.
 LOADED: Final = 0.95
@@ -26,3 +27,20 @@ def overall(loading: Loading) -> float:
         return 0.0
     start, end = _PHASE_RANGES.get(loading.stage, (0.0, 0.0))
     return start + (end - start) * loading.progress
+
+
+class LoadWatch:
+    """Remembers how far loads have come, so that a load that keeps starting again does not count as progress."""
+
+    def __init__(self) -> None:
+        self._furthest: dict[Hashable, float] = {}
+
+    def has_advanced(self, loads: Iterable[tuple[Hashable, Loading]]) -> bool:
+        """Return whether any owner's load has come further than before, or waits for another model's responses."""
+        has_advanced = False
+        for owner, load in loads:
+            key = owner, load.layers, load.stage
+            if load.progress > self._furthest.get(key, -1.0) or load.stage == LOAD_WAITING:
+                self._furthest[key] = load.progress
+                has_advanced = True
+        return has_advanced

@@ -156,6 +156,9 @@ class ModelStatus:
 # --- on one node ------------------------------------------------------------------------------------------------------
 
 
+_LOAD_WAITING: Final = "waiting"  # This repeats `meshd.vocabulary.LOAD_WAITING`, whose module needs msgspec.
+
+
 class _Load(Protocol):
     """The layers that a node is loading."""
 
@@ -196,9 +199,7 @@ def judge(host: HostFacts) -> ModelStatus:
     if host.serves:
         return ModelStatus(ModelState.READY)
     if host.loading is not None:
-        return ModelStatus(
-            ModelState.LOADING, AWAITS_RESPONSES if host.loading.stage == ReasonCode.WAITING else NO_REASON
-        )
+        return ModelStatus(ModelState.LOADING, AWAITS_RESPONSES if host.loading.stage == _LOAD_WAITING else NO_REASON)
     if host.failure:
         return ModelStatus(ModelState.FAILED, Reason(ReasonCode.ENGINE_FAILED, host.failure))
     return _without_layers(host) if host.found else _without_model(host)

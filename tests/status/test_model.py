@@ -17,7 +17,7 @@ from meshd.status.model import (
     judge,
     judge_listed,
 )
-from meshd.vocabulary import LayerRange, Loading, Residence
+from meshd.vocabulary import LOAD_WAITING, LayerRange, Loading, Residence
 
 
 def because(code):
@@ -37,6 +37,7 @@ def load(stage):
         (HostFacts(serves=True, loading=load("loading")), "ready", "", True),
         (HostFacts(serves=True, loading=load("proving")), "proving", "", False),
         (HostFacts(loading=load("fetching")), "loading", "", False),
+        (HostFacts(loading=load(LOAD_WAITING)), "loading", "waiting", False),
         (HostFacts(failure="killed"), "failed", "engine_failed", False),
         (HostFacts(found=False), "observer", "no_model", False),
         (HostFacts(found=False, obstacle=because("given_up")), "observer", "given_up", True),

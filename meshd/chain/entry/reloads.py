@@ -10,10 +10,10 @@ from collections.abc import Collection
 from typing import Final
 
 from meshd.chain.recovery import Replicas
-from meshd.inference.load_progress import overall
+from meshd.inference.load_progress import LoadWatch
 from meshd.reconnect import GRACE_S
 from meshd.status.coverage import absent
-from meshd.vocabulary import LOAD_WAITING, Hop, LayerRange, NodeId
+from meshd.vocabulary import Hop, LayerRange, NodeId
 
 # A request is presumed to cause a node's second crash, unless it has been running for this long since the first.
 UNRELATED_AFTER_S: Final = 60.0
@@ -28,7 +28,7 @@ class ReloadTracker:
         self._crashed: dict[NodeId, int] = {}  # This maps a node to the generation of its engine that has failed.
         self._resumed_at = math.inf  # The first progress since the latest crash was made at this time.
         self._until = -math.inf
-        self._furthest: dict[tuple[NodeId, LayerRange], float] = {}
+        self._loads = LoadWatch()
 
     def engine_lost(self, hop: Hop, now: float, *, was_computing: bool) -> None:
         """Record that a reachable node no longer has the engine of ``hop``, and give it time to announce a reload."""
@@ -42,7 +42,7 @@ class ReloadTracker:
     def record_success(self, now: float) -> None:
         """Record that the request has computed a token or a prefill chunk."""
         self._until = -math.inf
-        self._furthest.clear()
+        self._loads = LoadWatch()
         self._resumed_at = min(self._resumed_at, now)
         if now >= self._resumed_at + UNRELATED_AFTER_S:
             self._crashed.clear()
@@ -57,12 +57,7 @@ class ReloadTracker:
 
     def has_advanced(self) -> bool:
         """Return whether a load has come further than before, or is queued behind another model's responses."""
-        has_advanced = False
-        for node, load in self._replicas.loads().items():
-            furthest = self._furthest.get((node, load.layers), -1.0)
-            has_advanced |= overall(load) > furthest or load.stage == LOAD_WAITING
-            self._furthest[node, load.layers] = max(furthest, overall(load))
-        return has_advanced
+        return self._loads.has_advanced(self._replicas.loads().items())
 
     def _covers(self, missing: Collection[LayerRange]) -> bool:
         loads = self._replicas.loads().values()

@@ -33,6 +33,7 @@ from meshd.hosting.reports.hive import known_models
 from meshd.hosting.room_list.list_editor import ListEditor
 from meshd.hosting.room_list.listed_status import HostingNode, ListedStatus, ListedStatusResolver
 from meshd.hosting.wakeup import Wakeup
+from meshd.inference.load_progress import LoadWatch
 from meshd.models.names import find_model
 from meshd.planning.first_answer import TRIAL_RUN
 from meshd.planning.layout import working
@@ -40,7 +41,7 @@ from meshd.planning.settings import ELECTION_S, load_step_s
 from meshd.reconnect import RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.status.coverage import absent
 from meshd.status.model import ModelState, ReasonCode
-from meshd.vocabulary import LOAD_WAITING, LayerRange, ModelSpec, NodeId
+from meshd.vocabulary import LayerRange, Loading, ModelSpec, NodeId
 
 # A request fails if its model makes no loading progress for this long. The limit is long enough for another model's
 # protection from eviction to expire.
@@ -53,8 +54,6 @@ FAILURE_GRACE_S: Final = 5.0
 # A waiting request rechecks the placement plan at this interval, because the plan can change without any event.
 PLAN_POLL_S: Final = 0.1
 USAGE_UPDATE_INTERVAL_S: Final = 60.0  # A model's use is recorded in the model list at most this often.
-
-_Load = tuple[NodeId, str, LayerRange | None, str]  # A load is identified by node, model digest, layers and phase.
 
 
 class _Wait:
@@ -356,16 +355,14 @@ async def _until_loaded(host: ModelHost, residency: ResidencyService, wait: _Wai
     Any load in the room counts as progress, because it may be the one that frees memory. Preparing the layers to run
     from disk also counts, and so does a wait for running responses, which have their own timeouts.
     """
-    furthest: dict[_Load, float] = {}
+    loads = LoadWatch()
     spec = host.served.spec
     stall_s = _stall_s(_size_bytes(spec))
     while gaps := _unspared(host, residency.awaited(host, deadline_s, may_elect=wait.still_s < ELECTION_S)):
         if host.retirement is not Retirement.NONE:
             raise _reloading(host)
-        for load, progress in _loads(host.roster.directory).items():
-            if progress > furthest.get(load, -1.0) or load[-1] == LOAD_WAITING:
-                furthest[load] = progress
-                wait.note_progress()
+        if loads.has_advanced(_loads(host.roster.directory)):
+            wait.note_progress()
         if spec and trio.current_time() < wait.began + spare_start_s(host.roster.directory, spec, gaps):
             wait.note_progress()
         if wait.still_s >= stall_s:
@@ -382,13 +379,12 @@ def _unspared(host: ModelHost, gaps: list[LayerRange]) -> list[LayerRange]:
     return absent(gaps, spared(host.roster.directory, host.digest)) if gaps else []
 
 
-def _loads(directory: Directory) -> dict[_Load, float]:
-    """Return the progress, from 0 to 1, of every layer load and every recording of reference outputs in the room."""
-    found: dict[_Load, float] = {}
+def _loads(directory: Directory) -> Iterator[tuple[tuple[NodeId, str], Loading]]:
+    """Yield every layer load and every recording of reference outputs in the room, with its node and model digest."""
     for member in working(directory):
         for offer in member.advert.offers:
             if offer.loading is not None:
-                found[member.node_id, offer.digest, offer.loading.layers, offer.loading.stage] = offer.loading.progress
+                yield (member.node_id, offer.digest), offer.loading
             if offer.trial is not None:
-                found[member.node_id, offer.digest, None, TRIAL_RUN] = offer.trial
-    return found
+                whole = LayerRange(0, max(offer.num_layers, 1))
+                yield (member.node_id, offer.digest), Loading(whole, progress=offer.trial, stage=TRIAL_RUN)
