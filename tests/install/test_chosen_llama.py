@@ -329,9 +329,14 @@ def test_a_rolling_upgrade_continues_without_a_library_that_loses_the_gpu(monkey
     assert f"does not get llama.cpp custom-1, because {GPU_LOSS}" in capsys.readouterr().out
 
 
-def test_a_fleets_device_keeps_the_pin_instead_of_losing_its_gpu(tmp_path, monkeypatch):
+def test_a_fleets_device_keeps_its_library_instead_of_losing_its_gpu(tmp_path, monkeypatch):
+    site = Path("lib/python3/site-packages")
+    (tmp_path / site).mkdir(parents=True)
+    (tmp_path / "old" / site / "meshd_engines/chosen").mkdir(parents=True)
+    monkeypatch.setattr(bootstrap, "environment", lambda: tmp_path / "old")
     monkeypatch.setattr(shell, "run", Mock(side_effect=[shell.CommandResult(1, text) for text in (GPU_LOSS, "crash")]))
     assert install_chosen(tmp_path, tmp_path, TAG) == f"it does not get llama.cpp {TAG}, because {GPU_LOSS}"
+    assert (tmp_path / site / "meshd_engines/chosen").exists()
     with pytest.raises(InstallFailed, match="crash"):
         install_chosen(tmp_path, tmp_path, TAG)
 

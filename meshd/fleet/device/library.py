@@ -57,11 +57,12 @@ def install_chosen(place: Path, carried: Path, name: str | None) -> str:
     """Install the administrator's llama.cpp ``name`` from the folder ``carried`` into the new environment ``place``.
 
     Without a name, the device's own choice is kept and checked again. Returns a note if the device declines the
-    library and keeps the pin, and otherwise "". Raises InstallFailed.
+    library and keeps the one that it has, and otherwise "". Raises InstallFailed.
     """
-    keeps_own = name is None and bootstrap.share_chosen_llama(bootstrap.environment(), place)
+    # The new library is compared with the device's own choice, which may be the only one that drives its GPU.
+    has_own = name != "pinned" and bootstrap.share_chosen_llama(bootstrap.environment(), place)
     switch = [] if name in (None, "pinned") else ["--llama", str(carried)]
-    if keeps_own or switch:
+    if has_own or switch:
         words = ["install", "gguf", *switch, "--no-restart", "--state-dir", str(carried / "state")]
         done = shell.run([place / "bin/python", "-P", "-m", "meshd", *words], timeout_s=bootstrap.PIP_TIMEOUT_S)
         if loss := archives.gpu_loss_in(done.last_line):
