@@ -1,5 +1,6 @@
 """A room of the second release is upgraded in place, under streams. That version itself writes the state folders."""
 
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -51,18 +52,41 @@ def ask_for_a_schema_beside_a_released_node(room):
             old.ask(PROMPT, **body)
 
 
+def shutdown_race(released):
+    """Return the log pattern of a fault of this release, with the request id as its group.
+
+    A node that is stopping asks its closed listener for the address, and fails a request that it should forward.
+    """
+    return re.compile(
+        r"request (\w+) to /chain failed\nTraceback .*\n(?: .*\n)*"
+        rf'  File "{re.escape(str(released))}/meshd/node/listen.py", line \d+, in http\n(?: .*\n)*'
+        r"OSError: \[Errno 9\]"
+    )
+
+
 def test_an_upgrade_under_streams_loses_no_request_and_nothing_that_was_stored(released):
     save(released / "key", KeyRing((MeshKey.generate(),)))
     upgraded = threading.Event()
+    race = shutdown_race(released)
+
+    def stream(client, **body):
+        while True:
+            try:
+                return streamed(client, model="hash:30", **body)
+            except RequestFailed as error:
+                if not any(
+                    failed in error.message for name in room.nodes for failed in race.findall(noise(room, name))
+                ):
+                    raise
 
     def ask(*entries):
         with room.client(*entries) as client:
             while not upgraded.is_set():
-                assert streamed(client, model="hash:30").tokens == expected(PROMPT, 64)
+                assert stream(client).tokens == expected(PROMPT, 64)
                 talk = [("user", PROMPT)]
                 for _ in range(3):
                     messages = [{"role": role, "content": content} for role, content in talk]
-                    seen = streamed(client, model="hash:30", prompt=None, messages=messages, max_tokens=8)
+                    seen = stream(client, prompt=None, messages=messages, max_tokens=8)
                     assert seen.tokens == expected(chat_ids(*talk), 8)
                     talk += [("assistant", seen.text), ("user", "Why?")]
 
@@ -98,4 +122,4 @@ def test_an_upgrade_under_streams_loses_no_request_and_nothing_that_was_stored(r
             assert answer(client, model="hash:2", prompt=PROMPT)["tokens"] == reference(tuple(PROMPT.encode()), 9, 2)
             assert client.post("/admin/invite/revoke")["revoked"] == 1
         assert fields - surface(room, "n2") == set()
-        assert [name for name in room.nodes if "Traceback" in noise(room, name)] == []
+        assert [name for name in room.nodes if "Traceback" in race.sub("", noise(room, name))] == []
