@@ -16,15 +16,21 @@ from tests.rooms import PROMPT, ended, expected, meshd, noise, streamed, until
 pytestmark = pytest.mark.daemon
 
 
-@pytest.fixture
-def pair() -> Iterator[LocalRoom]:
+@pytest.fixture(scope="module")
+def started_pair() -> Iterator[LocalRoom]:
     """n1 holds all layers, n2 too, e0 none."""
     with LocalRoom(rooms.MODEL) as room:
         for name in ("n1", "n2"):
             room.add(name, "--layers", "0..30", *rooms.FLAGS)
         room.add("e0", "--capacity-mb", "0")
-        room.wait(replicas=2, timeout_s=rooms.PATIENCE_S)
         yield room
+
+
+@pytest.fixture
+def pair(started_pair: LocalRoom) -> LocalRoom:
+    """The room, in which the node that an earlier test has stopped runs again."""
+    rooms.whole(started_pair, replicas=2)
+    return started_pair
 
 
 def test_a_node_that_is_told_to_stop_finishes_and_says_goodbye(pair: LocalRoom) -> None:
