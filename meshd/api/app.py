@@ -238,15 +238,14 @@ class App:
         def recheck() -> None:
             self.guards.access.confirm(caller, head, route.needs)
 
-        with_images = path in _CHAT_PATHS and self._room_accepts_images()
         return RequestPlan(
-            IMAGE_BODY_BYTES if with_images else route.body_bytes,
+            lambda: IMAGE_BODY_BYTES if path in _CHAT_PATHS and self._room_accepts_images() else route.body_bytes,
             answer,
             health=route.health or route.needs is Right.ADMIN,
             live=route.live,
             tenant=caller.tenant if route.needs or caller.keyed else anonymous_tenant(head),
             recheck=recheck if caller.keyed else None,
-            queued=route.needs is Right.INFER and route.method == "POST",
+            queue=self._dispatcher.queue_space if route.needs is Right.INFER and route.method == "POST" else None,
         )
 
     def _url(self, request: Request) -> str:

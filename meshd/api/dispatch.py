@@ -101,7 +101,7 @@ class Dispatcher:
         self._lookup = lookup
         self._on_demand = on_demand
         self._pdfs = pdfs
-        self._requests = Budget(MAX_REQUESTS, "queue space")
+        self.queue_space = Budget(MAX_REQUESTS, "queue space")
         # Requests beyond an explicit --max-sessions must not wait, so extra slots let them reach the `RequestLimit` that
         # refuses them.
         self._generation_slots = DEFAULT_SESSIONS + (max_sessions or 0)
@@ -110,7 +110,7 @@ class Dispatcher:
     @property
     def in_flight(self) -> int:
         """The number of requests that this node is currently running, forwarding or queueing."""
-        return self._requests.used
+        return self.queue_space.used
 
     def handler(
         self,
@@ -146,7 +146,7 @@ class Dispatcher:
         model = self._lookup.meant(model)
         local = self._lookup.local(model)
         if local is not None and (not unloads or self._lookup.named(model)[0].whole):
-            with self._requests.share(request.tenant, 1):
+            with self.queue_space.share(request.tenant, 1):
                 async with local.using(keep_s, math.inf):
                     pass
             if unloads and self._on_demand:
@@ -170,7 +170,7 @@ class Dispatcher:
 
     async def _handle(self, operation: _Operation, request: Request, writer: Writer) -> Response | None:
         call = await self._read(operation, request)
-        with self._requests.share(request.tenant, 1):
+        with self.queue_space.share(request.tenant, 1):
             streams = operation.task == "" and call.fields.flag("stream")
             answer = partial(self._answer, operation, call)
             headed = HeadedWriter(writer, call.headers)

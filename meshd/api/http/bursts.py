@@ -15,25 +15,19 @@ from typing import Final
 import trio
 
 # This many requests start in one turn of the event loop. Each takes a millisecond or more.
-_MIN_STARTS: Final = 8
-_MAX_STARTS: Final = 96
+_STARTS_PER_TURN: Final = 8
 
 
 class StartPacer:
-    """Spreads the start of requests over turns of the event loop, in order of arrival.
-
-    The rate grows during a burst, so that the requests beyond the queue's limit soon get their 429.
-    """
+    """Spreads the start of requests over turns of the event loop, in order of arrival."""
 
     def __init__(self) -> None:
-        self._turn = trio.CapacityLimiter(_MIN_STARTS)
-        self._burst = 0  # This many requests have started since none was waiting.
+        self._turn = trio.CapacityLimiter(_STARTS_PER_TURN)
 
     async def wait(self) -> None:
         """Wait until the requests that arrived earlier have started."""
-        async with self._turn:  # Acquiring the limiter holds it for one turn.
-            self._burst = self._burst + 1 if self._turn.statistics().tasks_waiting else 0
-            self._turn.total_tokens = min(_MAX_STARTS, _MIN_STARTS + self._burst // _MIN_STARTS)
+        await self._turn.acquire()  # Acquiring the limiter holds it for one turn.
+        self._turn.release()
 
 
 class BatchListener(trio.abc.Listener[trio.SocketStream]):

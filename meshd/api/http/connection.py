@@ -239,18 +239,19 @@ ERROR_WRITE_S = 1.0  # This is the timeout for sending the error that aborts a r
 class RequestPlan:
     """The handler and limits for a request, chosen from its request line and headers.
 
-    If ``body_bytes`` is None, the server's default limit applies. A ``health`` request is served even on a reserve
-    slot. A ``live`` response never ends, so shutdown does not wait for it. ``recheck`` raises MeshdError if the client
-    is no longer authorised. A ``queued`` request may wait in a model's queue.
+    If ``body_bytes`` is None, the server's default limit applies. A limit that is costly to compute is a function,
+    because a whole burst is planned at once. A ``health`` request is served even on a reserve slot. A ``live`` response
+    never ends, so shutdown does not wait for it. ``recheck`` raises MeshdError if the client is no longer authorised.
+    ``queue`` is the space for requests that may wait for a model.
     """
 
-    body_bytes: int | None
+    body_bytes: int | Callable[[], int | None] | None
     answer: Handler
     health: bool = False
     live: bool = False
     tenant: str = OWNER
     recheck: Callable[[], None] | None = None
-    queued: bool = False
+    queue: Budget | None = None
 
 
 class Application(Protocol):
@@ -309,7 +310,7 @@ class Connection:
         """Wrap an accepted stream.
 
         ``place`` is given if all regular slots are taken, and is called to acquire one when a request arrives.
-        ``pace`` is awaited before a POST request is handled.
+        ``pace`` is awaited before a request with a `RequestPlan.queue` is handled.
         ``is_only_address`` means that the server is not bound to a wildcard address, so local clients cannot use
         loopback.
         """
@@ -432,8 +433,6 @@ class Connection:
             event = await self._read_head()
             if event is None:
                 return False
-            if event.method == b"POST":
-                await self._pace()
             await self._answer(event, out)
         except MeshdError as error:
             await self._refuse(out, error)
@@ -464,7 +463,7 @@ class Connection:
         self._for_owner = plan.tenant == OWNER
         with self._slots.share(plan.tenant) as slot, self._bodies.share(plan.tenant) as share:
             try:
-                slot.grow(0 if self._for_owner else self._limits.guest_cost(queued=plan.queued))
+                slot.grow(0 if self._for_owner else self._limits.guest_cost(queued=plan.queue is not None))
             except Busy:
                 if not plan.health:
                     raise
@@ -474,11 +473,27 @@ class Connection:
                     raise Busy("this node has no free connection now; health checks are still answered")
                 self.crowded = False
                 out.close = self._finishing
-            limit = self._limits.body_bytes if plan.body_bytes is None else plan.body_bytes
-            body = await self._read_body(limit, headers, share.grow)
+            refusal = await self._wait_for_start(plan)
+            limit = plan.body_bytes() if callable(plan.body_bytes) else plan.body_bytes
+            body = await self._read_body(self._limits.body_bytes if limit is None else limit, headers, share.grow)
+            if refusal is not None:  # With an unread body, the connection would linger in its slot.
+                raise refusal
             if plan.recheck is not None:  # Check the API key again, because uploading a body can take minutes.
                 plan.recheck()
             await self._run_handler(plan, replace(request, body=body), out)
+
+    async def _wait_for_start(self, plan: RequestPlan) -> Busy | None:
+        """Wait for the request's turn in a burst, or return an error at once if its queue is full.
+
+        The request takes queue space during this wait. It takes none during its upload, or slow clients could fill it.
+        """
+        if plan.queue is not None:
+            try:
+                with plan.queue.share(plan.tenant, 1):
+                    await self._pace()
+            except Busy as refusal:
+                return refusal
+        return None
 
     # --- reading ------------------------------------------------------------------------------------------------------
 

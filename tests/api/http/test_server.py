@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import selectors
 import socket
 from contextlib import ExitStack
 from dataclasses import replace
@@ -13,6 +14,7 @@ import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from meshd.api.http.budget import Budget
 from meshd.api.http.server import HttpServer, listen
 from meshd.errors import LocalError
 from meshd.vocabulary import Endpoint
@@ -349,14 +351,33 @@ def test_beyond_the_reserve_connections_are_closed() -> None:
 
 def test_a_health_check_overtakes_a_burst() -> None:
     async def test(server: HttpServer, app: Echo) -> None:
-        address, plan, order = server.endpoints[0], app.plan, []
-        app.plan = lambda head, authority: order.append(head.path) or plan(head, authority)
+        address, plan, order, queue = server.endpoints[0], app.plan, app.requests, Budget(100, "queue space")
+        app.plan = lambda head, host: replace(plan(head, host), queue=queue if head.method == "POST" else None)
         with ExitStack() as clients:
             for request in [post("/wait", b"")] * 100 + [get("/healthz")]:
                 clients.enter_context(socket.create_connection((address.host, address.port))).sendall(request)
             while len(order) < 101:
                 await trio.sleep(0)
-        assert order.index("/healthz") < 30
+        assert [request.path for request in order].index("/healthz") < 30
+
+    run(test)
+
+
+def test_a_refusal_overtakes_a_burst() -> None:
+    async def test(server: HttpServer, app: Echo) -> None:
+        address, plan, queue = server.endpoints[0], app.plan, Budget(60, "queue space")
+        app.plan = lambda head, host: replace(plan(head, host), queue=queue)
+        with ExitStack() as stack:
+            clients = [stack.enter_context(socket.create_connection((address.host, address.port))) for _ in range(100)]
+            for client in clients:
+                client.sendall(post("/wait", b""))
+            with selectors.DefaultSelector() as answered:
+                for client in clients:
+                    answered.register(client, selectors.EVENT_READ)
+                while not (ready := answered.select(0)):
+                    assert len(app.requests) < 60
+                    await trio.sleep(0)
+            assert ready[0][0].fileobj.recv(12) == b"HTTP/1.1 429"
 
     run(test)
 
