@@ -38,8 +38,9 @@ OWN_PORTS = 500
 
 collect_ignore = ["devices"]  # a platform test runs only when its file is named
 
-# Before any test loads torch or llama.cpp: on a busy machine, threads that spin starve the one that they wait for.
+# Before any test loads torch, numpy or llama.cpp: on a busy machine, threads that spin starve the one that they wait for.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 # On a busy machine neither the drawing of an example nor the example has a time that says anything.
 settings.register_profile("meshd", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -160,6 +161,16 @@ def one_command_tree() -> Iterator[None]:
     """Building the tree of commands anew would take most of the time of each command that runs in this process."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(typer.main, "get_command", cache(typer.main.get_command))
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def shared_tls_contexts() -> Iterator[None]:
+    """Each HTTP client of a test or an SDK would read all root certificates again, which takes a tenth of a second."""
+    with pytest.MonkeyPatch.context() as patch:
+        for package in ("httpx", "httpx2"):
+            if transport := sys.modules.get(f"{package}._transports.default"):
+                patch.setattr(transport, "create_ssl_context", cache(transport.create_ssl_context))
         yield
 
 
