@@ -213,7 +213,7 @@ class LocalRoom:
                             for line in node.log.read_text("utf-8", "replace").splitlines()[-15:]
                         )
                         raise LocalError(f"{name}: {lacking}\n{tail}")
-                    time.sleep(0.1)
+                    time.sleep(0.2)
 
     def close(self) -> None:
         """Stop every node and remove the folders."""
@@ -234,11 +234,11 @@ def _lacking(client: Client, nodes: int, replicas: int) -> str:
     """Return the condition that a node has not met yet, or ""."""
     try:
         status = status_of(client)
+        if status.state not in (ModelState.READY, ModelState.OBSERVER):
+            return f"{status.state}: {status.reason}"
         hive = first_hive(client)
     except MeshdError as error:
         return error.message
-    if status.state not in (ModelState.READY, ModelState.OBSERVER):
-        return f"{status.state}: {status.reason}"
     if hive.nodes < nodes or hive.min_replicas < replicas:
         return f"sees {hive.nodes} of {nodes} nodes, {hive.min_replicas} of {replicas} replicas ({hive.status})"
     return ""
