@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from meshd.cli import run
 from meshd.cli.local_room import LocalRoom, free_ports
 from meshd.client import Client
 from meshd.errors import MeshdError
@@ -51,11 +52,12 @@ def tried(call: Callable[[], Any]) -> Any:
 
 
 def until(condition: Callable[[], Any], what: str, timeout_s: float = PATIENCE_S) -> Any:
-    """Wait for a condition; its value."""
-    give_up = time.monotonic() + timeout_s
+    """Wait for a condition and return its value. A long wait polls less often, because each poll costs a node CPU time."""
+    began = time.monotonic()
     while not (value := condition()):
-        assert time.monotonic() < give_up, f"waited {timeout_s:.0f} s in vain: {what}"
-        time.sleep(0.05)
+        waited = time.monotonic() - began
+        assert waited < timeout_s, f"waited {timeout_s:.0f} s in vain: {what}"
+        time.sleep(min(0.05 + waited / 20, 0.25))
     return value
 
 
@@ -157,6 +159,13 @@ def meshd(*arguments: str, timeout_s: float = PATIENCE_S, **environment: str) ->
         stdin=subprocess.DEVNULL,
         env={**os.environ, **environment},
     )
+
+
+def pulled(source: Path, state: Path | None = None) -> Path:
+    """Import ``source`` into a state folder, by default one beside it, and return the store. The command runs in this process."""
+    state = state or source.parent / "state"
+    assert run(["pull", str(source), "--state-dir", str(state)]) == 0
+    return state / "models"
 
 
 def one_line(text: str) -> str:

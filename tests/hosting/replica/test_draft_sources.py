@@ -17,8 +17,7 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.cli import run
 from meshd.cli.local_room import LocalRoom
 from tests.models.tiny_gguf import tiny_gguf
-from tests.room.models.steps import pulled
-from tests.rooms import PATIENCE_S, children, tried, until
+from tests.rooms import PATIENCE_S, children, pulled, tried, until
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 

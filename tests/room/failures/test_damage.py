@@ -13,7 +13,7 @@ from meshd.models.storage.store import ModelStore
 from tests.models.checkpoints import flip
 from tests.models.storage.stores import flip_in
 from tests.models.tiny_gguf import tiny_gguf
-from tests.rooms import PATIENCE_S, meshd, tried, until
+from tests.rooms import PATIENCE_S, meshd, pulled, tried, until
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 
@@ -22,7 +22,7 @@ FIRST, SECOND = "blk.1.ffn_up.weight", "blk.0.attn_q.weight"
 
 def test_damage_is_repaired_from_a_neighbour_or_refused_by_name(tmp_path):
     source = tiny_gguf(tmp_path / "tiny.gguf", layers=2)
-    assert meshd("pull", str(source), "--state-dir", str(tmp_path)).returncode == 0
+    pulled(source, tmp_path)
     source.unlink()
     model, common = ModelStore.under(tmp_path).get("tiny"), ["--threads", "1", "--capacity-mb", "200"]
     question = {"tokens": list(range(10, 40)), "max_tokens": 8, "route": ["n1"]}

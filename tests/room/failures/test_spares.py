@@ -16,7 +16,7 @@ from meshd.models.storage.store import ModelStore
 from tests.models.storage.leftovers import fill, small_disk
 from tests.models.storage.stores import flip_in
 from tests.models.tiny_gguf import tiny_gguf
-from tests.rooms import PATIENCE_S, children, meshd, noise, streamed, tried, until
+from tests.rooms import PATIENCE_S, children, meshd, noise, pulled, streamed, tried, until
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 
@@ -31,7 +31,7 @@ def pair(tmp_path_factory):
     folder = tmp_path_factory.mktemp("spares")
     with small_disk(folder / "disk", 100) as disk, LocalRoom("tiny", folder / "models", common=FLAGS) as room:
         source = tiny_gguf(folder / "tiny.gguf", layers=4, endless=True)
-        assert meshd("pull", str(source), "--state-dir", str(folder)).returncode == 0
+        pulled(source, folder)
         source.unlink()
         room.add("back", "--layers", "2..4")
         room.store = disk
@@ -133,8 +133,8 @@ def test_the_last_copy_outlasts_a_restart_and_a_pull_and_gives_way_once_it_is_pr
     assert [(each.returncode, "`meshd rm tiny`" in each.stderr) for each in refused] == [(1, True)] * 2
     assert all(path.exists() for path in weights)
     mend(room)
-    pulled = pull()
-    assert (pulled.returncode, "back has promised to keep them" in pulled.stderr) == (0, True), pulled.stderr
+    done = pull()
+    assert (done.returncode, "back has promised to keep them" in done.stderr) == (0, True), done.stderr
     filler.unlink()
 
 

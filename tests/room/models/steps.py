@@ -1,4 +1,4 @@
-"""What the tests of models in rooms share: a pull, a command on one node, and a prompt."""
+"""What the tests of models in rooms share: a command on one node, and a prompt."""
 
 from __future__ import annotations
 
@@ -9,14 +9,6 @@ import pytest
 
 from tests.inference.llama.exactness import texts_of
 from tests.rooms import meshd
-
-
-def pulled(source):
-    """The store that has ``source``."""
-    done = meshd("pull", str(source), "--state-dir", str(source.parent / "state"))
-    assert done.returncode == 0, done.stderr
-    return source.parent / "state" / "models"
-
 
 FLAGS = ["--threads", "1", "--capacity-mb", "400", "--offline"]
 

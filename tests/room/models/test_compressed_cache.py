@@ -7,8 +7,8 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from benchmarks.rigs.long_chat import random_prompt, wait_for_spares
 from meshd.cli.local_room import LocalRoom
 from tests.models.real_shapes import write_narrow
-from tests.room.models.steps import FLAGS, pulled
-from tests.rooms import PATIENCE_S, streamed, until
+from tests.room.models.steps import FLAGS
+from tests.rooms import PATIENCE_S, pulled, streamed, until
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 

@@ -9,8 +9,7 @@ from meshd.cli.local_room import LocalRoom
 from meshd.models.formats.sidecars import DRAFT_HEAD
 from tests.models.tiny_gguf import tiny_gguf
 from tests.released.checkout import SECOND_RELEASE, code_from, export
-from tests.room.models.steps import pulled
-from tests.rooms import PATIENCE_S, serving, streamed, until
+from tests.rooms import PATIENCE_S, pulled, serving, streamed, until
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 

@@ -24,8 +24,7 @@ from tests.models.download.hub_server import Hub
 from tests.models.download.small_files import met
 from tests.models.tiny_gguf import TOKENS as VOCABULARY
 from tests.models.tiny_gguf import served_logits, tiny_gguf
-from tests.room.models.steps import pulled
-from tests.rooms import PATIENCE_S, idle, meshd, streamed, until, whole, without
+from tests.rooms import PATIENCE_S, idle, meshd, pulled, streamed, until, whole, without
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 
@@ -52,12 +51,11 @@ def room(source: Path) -> Iterator[LocalRoom]:
         yield room
 
 
-def undisturbed(source: Path, ids: list[int], count: int) -> list[int]:
-    """What one stage answers, with the whole model and alone."""
-    found: list[int] = []
-    for _ in range(count):
-        found.append(int(served_logits(source, ids + found, prompt=len(ids))[-1].argmax()))
-    return found
+def assert_undisturbed(source: Path, ids: list[int], tokens: list[int], count: int) -> None:
+    """Assert that ``tokens`` are the ``count`` tokens that one stage with the whole model generates after ``ids``."""
+    logits = served_logits(source, ids + tokens[:-1], prompt=len(ids))
+    assert tokens == logits[len(ids) - 1 :].argmax(-1).tolist()
+    assert len(tokens) == count
 
 
 def test_each_of_many_is_answered_as_if_alone(room: LocalRoom, source: Path) -> None:
@@ -72,9 +70,9 @@ def test_each_of_many_is_answered_as_if_alone(room: LocalRoom, source: Path) -> 
 
     with ThreadPoolExecutor(len(prompts)) as people:
         first, again = list(people.map(ask, prompts)), list(people.map(ask, prompts))
-    wanted = [undisturbed(source, ids, 12) for ids in prompts]
-    assert [answer["tokens"] for answer in first] == wanted
-    assert [answer["tokens"] for answer in again] == wanted
+    for ids, answer, repeated in zip(prompts, first, again, strict=True):
+        assert_undisturbed(source, ids, answer["tokens"], 12)
+        assert repeated["tokens"] == answer["tokens"]
     assert sum(answer["usage"]["prompt_tokens_details"]["cached_tokens"] for answer in again) > 0
 
 
@@ -90,9 +88,7 @@ def test_a_stage_dies_and_not_one_token_changes(room: LocalRoom, source: Path) -
             strike=lambda _names: room.kill("n2"),
             after=10,
         )
-    logits = served_logits(source, ids + seen.tokens[:-1], prompt=len(ids))
-    assert seen.tokens == logits[len(ids) - 1 :].argmax(-1).tolist()
-    assert len(seen.tokens) == 400
+    assert_undisturbed(source, ids, seen.tokens, 400)
     (lost,) = seen.final["recoveries"]
     assert (lost["from"], lost["to"], lost["exact"]) == ("n2", "n3", True)
     whole(room, replicas=2)
@@ -156,15 +152,15 @@ def test_layers_that_no_neighbour_has_come_from_the_hub(
             held = ModelStore.under(room.nodes["n2"].home).get("org/name")
             assert held.open().held() == (LayerRange(3, 6),)
             assert held.qspec.is_file()
-    assert answer["tokens"] == undisturbed(source, [9, 8, 7], 8)
+    assert_undisturbed(source, [9, 8, 7], answer["tokens"], 8)
     assert (model["model"], model["format"], model["quantization"]) == ("org/name:Q8_0", "gguf", "Q8_0")
 
 
 def test_devices_without_one_of_the_engines(source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """n1 has no torch, n2 all of it, n3 no llama.cpp: it holds no layers, answers and says what it lacks."""
-    state = tmp_path / "state"
-    assert meshd("pull", str(source), "--state-dir", str(state)).returncode == 0
-    with LocalRoom("tiny", store=state / "models", common=["--threads", "1", "--capacity-mb", "200"]) as room:
+    with LocalRoom(
+        "tiny", store=pulled(source, tmp_path / "state"), common=["--threads", "1", "--capacity-mb", "200"]
+    ) as room:
         for name, lacks, layers in (
             ("n1", ("torch", "transformers"), ["--layers", "0..3"]),
             ("n2", (), ["--layers", "3..6"]),
@@ -181,7 +177,7 @@ def test_devices_without_one_of_the_engines(source: Path, tmp_path: Path, monkey
                 {"messages": [{"role": "user", "content": "the"}], "max_tokens": 4, "temperature": 0},
             )
             status = client.get("/status")
-    assert answer["tokens"] == undisturbed(source, [9, 8, 7], 8)
+    assert_undisturbed(source, [9, 8, 7], answer["tokens"], 8)
     assert [hop["name"] for hop in answer["route"]] == ["n1", "n2"]
     assert talk["usage"]["completion_tokens"] == 4
     assert status["state"] == "observer"
@@ -223,7 +219,8 @@ def test_a_node_leaves_out_the_recurrent_layers_that_a_later_one_computes(tmp_pa
             question = {"tokens": ids, "max_tokens": 8, "route": ["n2", "n1"]}
             before = client.post("/chain", question)["tokens"]
             until(lambda: not list(idle(room)), "n1 is idle")
-            assert client.post("/chain", question)["tokens"] == before == undisturbed(source, ids, 8)
+            assert client.post("/chain", question)["tokens"] == before
+        assert_undisturbed(source, ids, before, 8)
         assert not list(store.rglob("slice-*"))
 
 
@@ -235,11 +232,10 @@ def test_replicas_share_products_and_the_partners_end_changes_no_token(tmp_path)
         room.add("n2", "--layers", "1..6", "--tensor-parallel")
         room.add("n3", "--layers", "0..6")
         room.wait(nodes=3, timeout_s=PATIENCE_S)
-        how, right = (
-            {"prompt": None, "tokens": ids, "max_tokens": TOKENS, "route": ["n1"]},
-            undisturbed(source, ids, TOKENS),
-        )
+        how = {"prompt": None, "tokens": ids, "max_tokens": TOKENS, "route": ["n1"]}
         with room.client("n1") as client:
+            right = streamed(client, **how).tokens
+            assert_undisturbed(source, ids, right, TOKENS)
 
             def shares():
                 assert streamed(client, **how).tokens == right
@@ -276,5 +272,5 @@ def test_a_room_of_processors_and_a_gpu(tmp_path, monkeypatch, gpu_build):
     assert (status["device"], status["deterministic"]) == (gpu_build.backend, False)
     assert any("depends on the batch" in warning for warning in status["warnings"])
     assert all(peer["admitted"] and peer["arith"] != peers["self"]["arith"] for peer in peers["peers"])
-    assert answers[0]["tokens"] == undisturbed(source, ids, 4)
+    assert_undisturbed(source, ids, answers[0]["tokens"], 4)
     assert [answer["logit"] for answer in answers] == pytest.approx([answers[0]["logit"]] * 3, rel=0.05)

@@ -8,8 +8,7 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 
 from meshd.cli.local_room import LocalRoom
 from tests.models.tiny_gguf import served_logits, tiny_gguf
-from tests.room.models.steps import pulled
-from tests.rooms import PATIENCE_S, serving, streamed, until
+from tests.rooms import PATIENCE_S, pulled, serving, streamed, until
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 

@@ -23,6 +23,7 @@ from tests.rooms import (
     noise,
     one_line,
     ports,
+    pulled,
     streamed,
     until,
 )
@@ -76,7 +77,7 @@ def test_the_room_follows_one_node_and_a_change_loses_no_request():
 @pytest.mark.gguf
 def test_a_takeover_in_q8_is_exact(tmp_path):
     source = tiny_gguf(tmp_path / "tiny.gguf", layers=2, endless=True)
-    assert meshd("pull", str(source), "--state-dir", str(tmp_path)).returncode == 0
+    pulled(source, tmp_path)
     question = {"prompt": None, "tokens": list(range(10, 90)), "max_tokens": 400, "drafts": False, "route": ["n2"]}
     with LocalRoom("tiny", tmp_path / "models", common=["--threads", "1", *FLAGS]) as room:
         room.add("n1", "--kv-type", "q8")

@@ -5,7 +5,7 @@ import pytest
 from meshd.cli.local_room import LocalRoom
 from meshd.models.storage.store import ModelStore
 from tests.models.tiny_gguf import tiny_gguf
-from tests.rooms import PATIENCE_S, children, meshd, noise, until
+from tests.rooms import PATIENCE_S, children, noise, pulled, until
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 
@@ -14,7 +14,7 @@ def test_two_copies_converge_and_the_former_can_be_served_beside_the_rooms(tmp_p
     stores = {name: ModelStore.under(tmp_path / name) for name in ("n1", "n2")}
     for seed, name in enumerate(stores):
         source = tiny_gguf(tmp_path / "tiny.gguf", seed=seed)
-        assert meshd("pull", str(source), "--state-dir", str(tmp_path / name)).returncode == 0
+        pulled(source, tmp_path / name)
     own = {name: store.get("tiny").spec.digest for name, store in stores.items()}
     with LocalRoom("tiny", common=["--threads", "1", "--capacity-mb", "400", "--layers", "0..6", "--offline"]) as room:
         for name, store in stores.items():
