@@ -29,6 +29,7 @@ class ReloadTracker:
         self._resumed_at = math.inf  # The first progress since the latest crash was made at this time.
         self._until = -math.inf
         self._loads = LoadWatch()
+        self._claims: set[tuple[NodeId, LayerRange]] = set()  # These loads were seen since the request's last progress.
 
     def engine_lost(self, hop: Hop, now: float, *, was_computing: bool) -> None:
         """Record that a reachable node no longer has the engine of ``hop``, and give it time to announce a reload."""
@@ -43,25 +44,31 @@ class ReloadTracker:
         """Record that the request has computed a token or a prefill chunk."""
         self._until = -math.inf
         self._loads = LoadWatch()
+        self._claims.clear()
         self._resumed_at = min(self._resumed_at, now)
         if now >= self._resumed_at + UNRELATED_AFTER_S:
             self._crashed.clear()
             self.crashed_twice = None
 
     def expects(self, missing: Collection[LayerRange], now: float) -> bool:
-        """Return whether the ``missing`` layers are being loaded, or are being verified after such a load."""
+        """Return whether the ``missing`` layers are being loaded, or are being verified after such a load.
+
+        Survivors that repartition a model claim their layers one after another. Each new claim therefore earns a
+        grace period, even if the claims do not cover the missing layers yet.
+        """
+        loads = self._replicas.loads().items()
+        claims = {(node, load.layers) for node, load in loads if any(map(load.layers.overlaps, missing))}
         is_verifying = now < self._until and any(map(self._replicas.pending, missing))
-        if is_verifying or self._covers(missing):
+        if is_verifying or claims - self._claims or self._covers([layers for _, layers in claims], missing):
             self._until = now + GRACE_S
+        self._claims |= claims
         return now < self._until
 
     def has_advanced(self) -> bool:
         """Return whether a load has come further than before, or is queued behind another model's responses."""
         return self._loads.has_advanced(self._replicas.loads().items())
 
-    def _covers(self, missing: Collection[LayerRange]) -> bool:
-        loads = self._replicas.loads().values()
-        loading = [load.layers for load in loads if any(map(load.layers.overlaps, missing))]
+    def _covers(self, loading: list[LayerRange], missing: Collection[LayerRange]) -> bool:
         members = (member for layers in missing for member in self._replicas.members_overlapping(layers))
         held = (layers for member in members if member.is_available and (layers := member.advert.offer.layers))
         return bool(loading) and not absent(missing, [*loading, *held])
