@@ -604,7 +604,8 @@ class Loop:
                 if not (item.unwanted and item.unwanted()):
                     self._fail(piece.tag, error)
                 return 0
-            traceback.print_exception(error, file=sys.stderr)
+            if not isinstance(error, Busy):  # A batch may simply need more memory than its runs do one by one.
+                traceback.print_exception(error, file=sys.stderr)
             return sum(self._step(layers, draws, [piece]) for piece, _ in ready)
         took_ms = (self._clock() - began) * 1e3
         rows = sum(item.n for _, item in ready)

@@ -229,6 +229,24 @@ def test_one_bad_run_does_not_hurt_its_batch() -> None:
     assert bench.ran(retried).rows == floats((3, 0))
 
 
+def test_a_batch_that_lacks_memory_runs_one_by_one_without_a_traceback(monkeypatch, capsys) -> None:
+    bench = Bench()
+    step = bench.stage.step
+    sizes = []
+
+    def only_alone(layers, items, **options):
+        sizes.append(len(items))
+        if len(items) > 1:
+            raise Busy("full")
+        return step(layers, items, **options)
+
+    monkeypatch.setattr(bench.stage, "step", only_alone)
+    runs = bench.run("a", 0, [1]), bench.run("b", 0, [2])
+    bench.turns()
+    assert [bench.ran(run).rows for run in runs] == [floats((1, 0)), floats((2, 0))]
+    assert (sizes, capsys.readouterr().err) == ([2, 1, 1], "")
+
+
 def test_outcomes_that_are_errors() -> None:
     bench = Bench(context=200)
     gap = bench.run("a", 5, [1])
