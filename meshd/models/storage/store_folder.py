@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -36,6 +37,7 @@ class StoreFolder:
     def __init__(self, root: Path, state: Path | None = None) -> None:
         self.root = root
         self._state = state
+        self._own_files = root / MARK_FILE, root / REGISTRY_FILE
 
     def exists(self) -> bool:
         """Return whether the store has been created. Raises StoreMissing if its disk is missing."""
@@ -104,7 +106,7 @@ class StoreFolder:
 
         Earlier versions wrote no marker, and copying the folder may lose it.
         """
-        is_marked = any((self.root / name).exists() for name in (MARK_FILE, REGISTRY_FILE))
+        is_marked = any(path.exists() for path in self._own_files)
         return is_marked or any(map(is_model_folder, self.root.glob("m-*")))
 
     def _awaited_disk(self) -> Path | None:
@@ -126,12 +128,14 @@ class StoreFolder:
         if self._state is None:
             return None
         root = self.root.absolute()
+        is_default = root == self._state.absolute() / "models"
+        if is_default and not os.path.lexists(root):
+            return None
         note = self._state / KNOWN_STORES_FOLDER / hashlib.sha256(os.fsencode(root)).hexdigest()[:12]
-        if root != self._state.absolute() / "models":
+        if not is_default or os.path.lexists(note):
             return note
         leads_elsewhere = os.path.ismount(root) or Path(os.path.realpath(root)).parent != self._state.resolve()
-        was_mounted = os.path.lexists(root) and os.path.lexists(note)
-        return note if leads_elsewhere or was_mounted else None
+        return note if leads_elsewhere else None
 
 
 def _broken_link(path: Path) -> Path | None:
@@ -149,4 +153,4 @@ def _nearest(path: Path) -> Path:
 
     If there is none, as for a missing Windows drive, the working directory is returned.
     """
-    return next(filter(os.path.lexists, (path, *path.parents)), Path())
+    return next(filter(os.path.lexists, chain([path], path.parents)), Path())

@@ -158,6 +158,10 @@ def _free_mb(_root: object) -> int:
     return 1 << 20
 
 
+def _no_mount_point(_path: object) -> None:
+    return None
+
+
 def _health() -> Health:
     return Health(ram_free_mb=4000, ram_total_mb=8000, load1=0.1)
 
@@ -196,6 +200,7 @@ def sealed(
             mock.patch.object(trio.lowlevel, "wait_readable", readable),
             mock.patch("meshd.node.health.sample", _health),
             mock.patch("meshd.node.disk_watch.store_free_mb", _free_mb),
+            mock.patch("meshd.models.storage.store_folder.vacant_mount_point", _no_mount_point),
             mock.patch("meshd.gossip.addresses.interfaces", list),
             mock.patch("meshd.gossip.service._suspended_s", float),
             mock.patch("meshd.node.network.interfaces", list),
