@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import struct
 from dataclasses import dataclass, field
+from functools import cached_property, lru_cache
 from hashlib import blake2b
 from typing import Final
 
@@ -51,10 +52,15 @@ class HashArithmetic:
         self.num_layers = num_layers
         self.name = f"hash:{num_layers}:{seed}:"
         base = self.name.encode()
-        self._layer = [base + f"layer:{i}:".encode() for i in range(num_layers)]
-        self._embed = [blake2b(base + b"embed:%d" % i, digest_size=ROW_BYTES).digest() for i in range(VOCABULARY)]
+        # Copying a layer's hasher is faster than creating one.
+        self._layer = [blake2b(base + b"layer:%d:" % i, digest_size=2 * ROW_BYTES) for i in range(num_layers)]
         self._head = base + b"head:"
         self._draw = base + b"draw:"
+
+    @cached_property
+    def _embed(self) -> list[bytes]:
+        base = self.name.encode()
+        return [blake2b(base + b"embed:%d" % i, digest_size=ROW_BYTES).digest() for i in range(VOCABULARY)]
 
     def fresh(self, layers: LayerRange) -> Digests:
         """Return an empty state for a session that will run ``layers``."""
@@ -74,12 +80,14 @@ class HashArithmetic:
 
     def extend(self, state: Digests, layers: LayerRange, rows: list[bytes]) -> None:
         """Run the hidden states ``rows`` through ``layers`` as the session's next tokens, and append the outputs to its log."""
+        steps = list(zip(self._layer[layers.start : layers.end], state.kv, strict=True))
         for row in rows:
             position = struct.pack("<i", len(state.log))
             residual = row
-            for layer, digests in zip(self._layer[layers.start : layers.end], state.kv, strict=True):
-                before = digests[-ROW_BYTES:]
-                both = blake2b(layer + position + before + residual, digest_size=2 * ROW_BYTES).digest()
+            for layer, digests in steps:
+                hasher = layer.copy()
+                hasher.update(position + digests[-ROW_BYTES:] + residual)
+                both = hasher.digest()
                 digests.extend(both[:ROW_BYTES])
                 residual = both[ROW_BYTES:]
             state.log.append(residual)
@@ -110,10 +118,14 @@ def reference(
     prompt: tuple[int, ...], n: int, num_layers: int, seed: int = 0, *, sampling: Sampling | None = None
 ) -> list[int]:
     """Return the ``n`` expected response tokens for ``prompt``, computed in a single stage, one step per token."""
+    return list(_reference(tuple(prompt), n, num_layers, seed, sampling or Sampling()))
+
+
+@lru_cache(maxsize=256)
+def _reference(prompt: tuple[int, ...], n: int, num_layers: int, seed: int, draw: Sampling) -> tuple[int, ...]:
     model = HashArithmetic(num_layers, seed)
     layers = LayerRange(0, num_layers)
     state = model.fresh(layers)
-    draw = sampling or Sampling()
     ids, tokens = list(prompt), list[int]()
     for _ in range(n):
         fresh = ids[len(state) :]
@@ -121,4 +133,4 @@ def reference(
         history = tuple(ids if draw.penalty_window else tokens)
         tokens.append(model.choice(state.log[-1], len(ids), draw, history).token)
         ids.append(tokens[-1])
-    return tokens
+    return tuple(tokens)
