@@ -354,20 +354,21 @@ class Directory:
 
 def _routing_facts(member: Member) -> tuple[object, ...]:
     a = member.advert
+    offer = a.offer
     return (
         *(member.state, member.admitted, member.trusted, member.incompatible, member.awaited, member.bytes_per_s),
         *(
             a.epoch,
             a.addresses,
-            a.offer.digest,
-            a.offer.divided,
-            a.offer.kv_type,
-            a.offer.layers,
-            a.offer.generation,
-            a.offer.num_layers,
-            a.offer.spares,
-            a.offer.stored,
-            a.offer.overflows,
+            offer.digest,
+            offer.divided,
+            offer.kv_type,
+            offer.layers,
+            offer.generation,
+            offer.num_layers,
+            offer.spares,
+            offer.stored,
+            offer.overflows,
             a.draining,
             a.entry,
             a.name,

@@ -22,7 +22,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from enum import Enum
+from enum import Enum, StrEnum
 from itertools import takewhile
 from typing import Final, cast
 
@@ -53,7 +53,7 @@ _SPACE_DIVISOR: Final = 8
 _POOL_SLACK: Final = (1.25, 1.5)
 
 
-class Use(Enum):
+class Use(StrEnum):
     """The category of the KV memory that an account tracks."""
 
     SESSION = "a running session"
@@ -125,7 +125,7 @@ class KvLedger:
         self._pool = pool
         self._accounts: dict[Use, dict[Account, None]] = {use: {} for use in Use}
         self._cached: list[Account] | None = None  # The list sorted by age is memoised, because every step needs it.
-        self._sums: Counter[Use] = Counter()
+        self._sums: Counter[Use] = Counter(dict.fromkeys(Use, 0))
         self._checkpoints = Account(Use.CHECKPOINTS, self._drop_checkpoints)
         self._standby_bytes = 0  # This many bytes are reserved for replicated KV caches.
         self._copied_at = -math.inf
@@ -169,7 +169,7 @@ class KvLedger:
 
     def total(self, *uses: Use) -> int:
         """Return the total bytes of the accounts in these categories."""
-        return sum(self._sums[use] for use in uses)
+        return sum(map(self._sums.__getitem__, uses))
 
     @property
     def space_bytes(self) -> int:
