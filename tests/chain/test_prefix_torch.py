@@ -92,7 +92,7 @@ def test_warm_equals_cold(tmp_path: Path) -> None:
 
     async def off() -> None:
         options = replace(OPTIONS, prefix_bytes=0, kv_bytes=64 * MB)
-        async with worker_room(tmp_path, TINY, RANGES, options) as room:
+        async with worker_room(tmp_path, TINY, [TINY.whole], options) as room:
             for _ in range(2):
                 out = await room.ask(GenerationRequest(PROMPT, 2, deadline_s=None))
                 assert out.finished.cached_tokens == 0

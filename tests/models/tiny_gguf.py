@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -124,7 +125,8 @@ def tiny_gguf(
         writer.add_array("tokenizer.ggml.suppress_tokens", list(range(len(CONTROL))))
     shapes = _shapes(architecture, 0 if draft_head == "alone" else layers, heads, tied=tied)
     shapes |= _draft_head(architecture, layers, heads) if draft_head else {}
-    _add_tensors(writer, architecture, shapes, TYPES[kind], seed=seed, calm=calm)
+    for tensor in _tensors(architecture, tuple(shapes.items()), TYPES[kind], seed=seed, calm=calm):
+        writer.add_tensor(*tensor)
     if factors and architecture == "phi3":
         writer.add_rope_scaling_orig_ctx_len(2048)
         writer.add_tensor("rope_factors_short.weight", np.linspace(1, 2, WIDTH // 2, dtype=np.float32))
@@ -138,13 +140,16 @@ def tiny_gguf(
     return path
 
 
-def _add_tensors(writer, architecture, shapes, kind, *, seed, calm):
+@lru_cache(maxsize=16)
+def _tensors(architecture, shapes, kind, *, seed, calm):
+    """Return the arguments of `GGUFWriter.add_tensor` for each tensor. Many tests write the same weights."""
+    tensors = []
     source = np.random.default_rng(seed)
-    for name, shape in shapes.items():
+    for name, shape in shapes:
         values = source.standard_normal(shape, dtype=np.float32)
         if len(shape) == 1 or name.endswith(("bias", "conv1d.weight", "ssm_a")):
             values = values * np.float32(0.1) + np.float32(0 if name.endswith("bias") else 1)
-            writer.add_tensor(name, values * np.float32(_scale(architecture, name)))
+            tensors.append((name, values * np.float32(_scale(architecture, name))))
             continue
         values *= np.float32(2.0 if name == "token_embd.weight" else 1.5 * shape[-1] ** -0.5)
         if name.startswith("blk."):
@@ -154,7 +159,8 @@ def _add_tensors(writer, architecture, shapes, kind, *, seed, calm):
         if shape[0] == len(TOKENS):
             values[: len(CONTROL)] *= np.float32(0.1)  # so that no answer ends early
         fitting = next(each for each in (kind, TYPES["Q8_0"], TYPES["F32"]) if shape[-1] % BLOCKS[each][0] == 0)
-        writer.add_tensor(name, _blocks(values, fitting, source).view(np.int8), raw_shape=shape, raw_dtype=fitting)
+        tensors.append((name, _blocks(values, fitting, source).view(np.int8), shape, fitting))
+    return tensors
 
 
 def _blocks(values, kind, source):

@@ -8,7 +8,7 @@ import pytest
 from meshd.api.http.guards import Access, ApiKey, Guards, Right
 from meshd.errors import Busy, NotReady
 from tests.api.dialects.entry import CITIES, FUNCTION, HI, RESULTS, SCHEMA, TURN, Entry, saying
-from tests.api.rig import served
+from tests.api.rig import PLAIN_HTTP, served
 
 KEY = "k" * 20
 CACHED = {"cache_control": {"type": "ephemeral"}}
@@ -18,7 +18,11 @@ TOOL = {"name": "weather", "description": "Look.", "input_schema": SCHEMA, **CAC
 @contextmanager
 def connected(rig, key=KEY):
     guards = Guards(Access((ApiKey.of(KEY, Right.INFER),), trust_loopback=False))
-    with served(rig, guards=guards) as url, anthropic.Anthropic(base_url=url, api_key=key, max_retries=0) as api:
+    with (
+        served(rig, guards=guards) as url,
+        anthropic.DefaultHttpxClient(**PLAIN_HTTP) as http,
+        anthropic.Anthropic(base_url=url, api_key=key, max_retries=0, http_client=http) as api,
+    ):
         yield api
 
 

@@ -11,7 +11,7 @@ from meshd.api.dialects.recent_items import RecentItems
 from meshd.errors import NotReady
 from tests.api.dialects.entry import CITIES, FUNCTION, HI, RESULTS, TURN, Entry, call, saying
 from tests.api.keys import GUEST, OTHER, guards
-from tests.api.rig import client, served
+from tests.api.rig import PLAIN_HTTP, client, served
 from tests.rooms import until
 
 
@@ -19,7 +19,10 @@ from tests.rooms import until
 def connected(rig):
     with (
         served(rig) as url,
-        openai.OpenAI(base_url=url, api_key="none", max_retries=0, _strict_response_validation=True) as api,
+        openai.DefaultHttpxClient(**PLAIN_HTTP) as http,
+        openai.OpenAI(
+            base_url=url, api_key="none", max_retries=0, http_client=http, _strict_response_validation=True
+        ) as api,
     ):
         yield api
 

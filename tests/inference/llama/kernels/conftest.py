@@ -3,6 +3,7 @@ import platform
 import pytest
 
 from meshd.inference.llama_engine.kernels import build
+from tests.environment import STATE
 
 
 @pytest.fixture(scope="session")
@@ -24,13 +25,14 @@ def builds():
 
 
 @pytest.fixture(scope="session")
-def scalar(builds, tmp_path_factory):
-    """The build that defines the arithmetic."""
+def scalar(builds):
+    """The build that defines the arithmetic. Like the others, it is compiled once for each source and set of flags."""
     import sys
 
     from meshd.inference.llama_engine.kernels.native import Kernels
 
     target = build.Target("neon" if platform.machine().lower() in ("aarch64", "arm64") else "avx2", sys.platform)
-    path = tmp_path_factory.mktemp("scalar") / target.path.name
-    build.compile_c(target, [build.SOURCES / name for name in build.SCALAR], path)
+    path = STATE / "scalar-kernels" / build.cached_path(target).relative_to(build.cache_folder())
+    if not build.is_current(path):
+        build.compile_c(target, [build.SOURCES / name for name in build.SCALAR], path)
     return Kernels("scalar", path)
