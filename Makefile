@@ -20,7 +20,7 @@ SYSTEM_ROOMS := tests/room/test_keyed.py \
 
 PLATFORM_TESTS := $(patsubst tests/devices/test_%.py,test-%,$(wildcard tests/devices/test_*.py))
 
-.PHONY: help demo kernels kernels-all wheel model test test-slow test-all test-system $(PLATFORM_TESTS) lint lint-platforms docs pin bench soak clean
+.PHONY: help demo kernels kernels-all wheel model test test-slow test-all test-system test-household $(PLATFORM_TESTS) lint lint-platforms docs pin bench soak clean
 .DEFAULT_GOAL := help
 
 help: ## what can be made
@@ -82,6 +82,9 @@ test-all: model test test-slow ## both
 
 test-system: .venv/system/ready ## the tests of links, and five rooms, under the system's own Python
 	.venv/system/bin/python -m pytest -q -n $(JOBS) -m "not soak" tests/links $(SYSTEM_ROOMS)
+
+test-household: .venv/gguf kernels ## real daemons under memory limits and random faults (root; MESHD_SEED, SOAK_MINUTES)
+	$(BIN)/python -m pytest -q -s -o faulthandler_timeout=0 tests/household/test_household.py
 
 # A platform test sets itself up, and says meanwhile what it builds.
 $(PLATFORM_TESTS): test-%: model kernels-all

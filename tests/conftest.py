@@ -36,7 +36,7 @@ SHARED = ("smollm2_room", "four_halves", "browser")
 PLACED = pytest.StashKey[bool]()
 OWN_PORTS = 500
 
-collect_ignore = ["devices"]  # a platform test runs only when its file is named
+collect_ignore = ["devices", "household/test_household.py"]  # These run only when their file is named.
 
 # Before any test loads torch, numpy or llama.cpp: on a busy machine, threads that spin starve the one that they wait for.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")

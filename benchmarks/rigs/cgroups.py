@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import signal
 import time
 from pathlib import Path
 
@@ -33,6 +34,20 @@ class Limits(contextlib.ExitStack):
         file, key = ("blkio.throttle.read_bps_device", "") if self._is_v1 else ("io.max", "rbps=")
         (self._disk / file).write_text(f"{_disk_of(self._folder)} {key}{disk_mb_per_s * MB}")
 
+    def forbid_swap(self):
+        file = self._memory / ("memory.swappiness" if self._is_v1 else "memory.swap.max")
+        if file.exists():
+            file.write_text("0")
+
+    def kill_all(self):
+        for pid in self.pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+    @property
+    def pids(self):
+        return [int(pid) for pid in (self._memory / "cgroup.procs").read_text().split()]
+
     @property
     def private_mb(self):
         """What its processes have beside cached files."""
@@ -47,7 +62,7 @@ class Limits(contextlib.ExitStack):
     def read_mb(self):
         """What its present processes have read from disks."""
         total = 0
-        for pid in (self._memory / "cgroup.procs").read_text().split():
+        for pid in self.pids:
             with contextlib.suppress(OSError):
                 total += _number(Path(f"/proc/{pid}/io"), "read_bytes:")
         return total / MB

@@ -2,10 +2,10 @@
 
 Tiny test models give every layer the same structure, which hides what matters for sharding and KV replication.
 `families` has the published configurations, `layouts` and `blocks` turn them into metadata and tensor shapes,
-`weights` fills the tensors, and `files` writes the three kinds of file.
+`weights` fills the tensors, and `files` writes the files.
 """
 
 from tests.models.real_shapes.families import FAMILIES
-from tests.models.real_shapes.files import write_header, write_narrow, write_wide
+from tests.models.real_shapes.files import write_header, write_narrow, write_resized, write_wide
 
-__all__ = ["FAMILIES", "write_header", "write_narrow", "write_wide"]
+__all__ = ["FAMILIES", "write_header", "write_narrow", "write_resized", "write_wide"]

@@ -1,4 +1,4 @@
-"""Writes the three kinds of file for a name in `FAMILIES`. All have a byte-level tokenizer and a ChatML template."""
+"""Writes the files for a name in `FAMILIES`. All have a byte-level tokenizer and a ChatML template."""
 
 from __future__ import annotations
 
@@ -97,6 +97,12 @@ def write_wide(
     if cache_only:
         config = _narrowed(config, _NARROW.keys() - _CACHE_DIMENSIONS)
     return _write(config, path, "Q4_K")
+
+
+def write_resized(name: str, path: Path, layers: int, *, head: bool = False, **fields: Any) -> Path:
+    """Write a model in Q4_K that is narrow except for these ``fields`` of its `Config`."""
+    config = _narrowed(_shortened(name, layers, head=head), _NARROW)
+    return _write(replace(config, **fields), path, "Q4_K")
 
 
 def _narrowed(config: Config, fields: Iterable[str]) -> Config:

@@ -185,11 +185,12 @@ def _deepseek2(config: Config, layout: Layout) -> None:
 def _glm_dsa(config: Config, layout: Layout) -> None:
     """Only layers 0, 1, 2, 6, 10 and so on select tokens. The others reuse the latest selection.
 
-    The metadata does not list these layers, so llama.cpp infers them from the context length.
+    The metadata does not list these layers, so llama.cpp infers them from the context length. With a shorter
+    context, it expects GLM-5.1, in which every layer selects.
     """
     _deepseek2(config, layout)
     for layer, shapes in enumerate(layout.layers):
-        if layer < 2 or layer % 4 == 2 or layer >= config.layers:
+        if layer < 2 or layer % 4 == 2 or layer >= config.layers or config.context < 1 << 20:
             shapes.update(blocks.token_indexer(config))
 
 
@@ -273,6 +274,13 @@ def _minimax_m2(config: Config, layout: Layout) -> None:
         shapes.update(blocks.norms(config) | blocks.feed_forward(config, layer))
         shapes.update(blocks.grouped_query_attention(config))
         shapes.update(attn_q_norm=shapes["attn_q"][:1], attn_k_norm=shapes["attn_k"][:1])
+
+
+def _qwen3moe(config: Config, layout: Layout) -> None:
+    for layer, shapes in enumerate(layout.layers):
+        shapes.update(blocks.norms(config) | blocks.feed_forward(config, layer, router_bias=False))
+        shapes.update(blocks.grouped_query_attention(config))
+        shapes.update(blocks.vectors(config.key_width, "attn_q_norm", "attn_k_norm"))
 
 
 def _minimax_m3(config: Config, layout: Layout) -> None:
@@ -391,6 +399,7 @@ _ARCHITECTURES = {
     "minimax-m2": _minimax_m2,
     "minimax-m3": _minimax_m3,
     "mistral-large4": _mistral_large4,
+    "qwen3moe": _qwen3moe,
     "qwen35moe": _qwen35moe,
     "qwen4exp": _qwen4exp,
 }

@@ -1,0 +1,122 @@
+"""The invariants that need a running room. Each function returns what is still wrong, or "" once nothing is."""
+
+import time
+from pathlib import Path
+
+from tests.household.models import CHAT
+
+# A wait fails after this long without progress. It is longer than any of meshd's own timeouts.
+STALL_S = 180
+# These findings claim that something is broken right now.
+_FAULT_CODES = {"missing_layers", "silent_node", "peers_gone", "failed_node", "failed_model", "damaged_model"}
+# A daemon without models may keep this much more than at its start: imported modules, links, and the allocator's free lists.
+_KEPT_MB = 100
+_KEPT_DESCRIPTORS = 30
+
+
+def eventually(problem, progress=lambda: (), poll_s=1.0):
+    """Wait until ``problem()`` is empty, and return its last value. Each new item in ``progress()`` extends the wait."""
+    seen = set()
+    give_up = time.monotonic() + STALL_S
+    while (found := problem()) and time.monotonic() < give_up:
+        if new := set(progress()) - seen:
+            seen |= new
+            give_up = time.monotonic() + STALL_S
+        time.sleep(poll_s)
+    return found
+
+
+def loads(home):
+    """Yield the loading states of all nodes. A node in a crash loop repeats its states, which is no progress."""
+    for device in home.devices:
+        for model in (device.get("/status") or {}).get("models", ()):
+            yield device.name, *(str(model[key]) for key in ("model", "layers", "state", "loading"))
+
+
+def hive_of(device):
+    return device.get(f"/mesh/hive?model={CHAT}")
+
+
+def context_of(device):
+    """Return the context length that a node advertises, or None."""
+    models = (device.get("/v1/models") or {}).get("data", ())
+    return next((model.get("max_model_len") for model in models if model["id"] == CHAT), None)
+
+
+def strangers(home):
+    for device in home.devices:
+        states = {peer["name"]: peer["state"] for peer in (device.get("/mesh/peers") or {}).get("peers", ())}
+        if states != {other.name: "alive" for other in home.devices if other is not device}:
+            return f"{device.name} sees the peers {states}"
+    return ""
+
+
+def unhealed(home):
+    """A room is healthy if all nodes agree that every layer is in memory, and that it would survive the loss of any node."""
+    views = set()
+    for device in home.devices:
+        if not (hive := hive_of(device)):
+            return f"{device.name} does not report the model"
+        for key in ("missing", "loading", "not_admitted", "spare_pending"):
+            if hive.get(key):
+                return f"{device.name} reports {key} {hive[key]}"
+        if unprotected := [name for name, slowdown in hive["without"] if slowdown is None]:
+            return f"{device.name} knows no spare for {unprotected}: {hive.get('no_spare')}"
+        if not context_of(device):
+            return f"{device.name} advertises no context"
+        views.add(str(hive["stages"]))
+    return f"the nodes disagree: {views}" if len(views) > 1 else strangers(home)
+
+
+def busy(home):
+    for device in home.devices:
+        status = device.get("/status") or {}
+        if counts := {key: status[key] for key in ("in_flight", "kv_sessions", "queue_depth") if status.get(key)}:
+            return f"{device.name} still has {counts}"
+    return ""
+
+
+def false_alarm(device):
+    for finding in device.findings():
+        # All devices see this machine's load average, so a node can rightly call itself overloaded.
+        is_error = finding["severity"] == "error" and finding["code"] != "jammed_node"
+        if is_error or finding["code"] in _FAULT_CODES or "is full" in finding["text"]:
+            return f"{device.name} reports in a healthy room: {finding['text']}"
+    return ""
+
+
+def unreported(device, words, fault):
+    texts = [finding["text"] for finding in device.findings()]
+    return "" if any(words in text for text in texts) else f"{device.name} does not report {fault}: {texts}"
+
+
+def unreported_gap(home):
+    """The truth comes from the layers that each running node holds by its own account, and not from gossip."""
+    running = [device for device in home.devices if device.node.alive]
+    models = [model for device in running for model in (device.get("/status") or {}).get("models", ())]
+    ours = [model for model in models if model["model"] == CHAT]
+    held = {layer for model in ours for layer in range(*model["layers"] or (0,))}
+    if not ours or len(held) == ours[0]["num_layers"]:
+        return ""
+    findings = running[0].findings()
+    is_reported = any(finding["code"] in _FAULT_CODES for finding in findings)
+    return "" if is_reported else f"{running[0].name} does not report that only {sorted(held)} are loaded: {findings}"
+
+
+def footprint(device):
+    """Return the MB of memory that a device's processes use, and the number of files that its daemon has open."""
+    return device.limits.private_mb, len(list(Path(f"/proc/{device.node.process.pid}/fd").iterdir()))
+
+
+def kept_without_models(device, at_start):
+    if workers := device.workers():
+        return f"{device.name} keeps the workers {workers}"
+    memory_mb, descriptors = (now - before for now, before in zip(footprint(device), at_start, strict=True))
+    if memory_mb > _KEPT_MB or descriptors > _KEPT_DESCRIPTORS:
+        return f"{device.name} keeps {memory_mb:.0f} MB and {descriptors} open files more than at its start"
+    return ""
+
+
+def kept_after_exit(device):
+    left = device.limits.pids or list(device.temporary.iterdir())
+    return f"{device.name} has left {left}" if left else ""

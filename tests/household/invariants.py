@@ -1,0 +1,77 @@
+"""The invariants that can be judged from a record alone. `runner` checks those that need a running room."""
+
+from dataclasses import dataclass, field
+
+# A failover may recompute this many tokens beyond those that replication had not yet delivered (docs/recovery.md).
+_RECOMPUTED_IN_DECODE = 256
+_RECOMPUTED_IN_PREFILL = 2048
+_LOSSES = {"kill", "power cut", "restart", "freeze", "outage", "worker kill", "worker freeze"}
+
+
+@dataclass(frozen=True)
+class Violation:
+    invariant: str
+    detail: str
+
+    def __str__(self):
+        return f"{self.invariant}: {self.detail}"
+
+
+@dataclass
+class Circumstances:
+    """What a step has done to the room, and what the room had promised."""
+
+    # This is the shorter of the contexts that the healthy room advertised before and after the step.
+    context: int
+    disturbances: list[str] = field(default_factory=list)
+    # These describe the device of the step's first loss, just before that loss.
+    replication_lag: int = 0
+    was_prefilling: bool = False
+
+    @property
+    def losses(self):
+        """The disturbances that have taken layers away."""
+        return [kind for kind in self.disturbances if kind in _LOSSES]
+
+    @property
+    def exceeds_promise(self):
+        """Whether the room has lost more than one node. A full disk counts as a loss, because its node drops its spares."""
+        return len(self.losses) + ("full disk" in self.disturbances) > 1
+
+
+def judge_response(request, response, expected, circumstances):
+    """Return how a response violates an invariant, or None. ``expected`` is a lone node's response."""
+    received = f"{request.label} got {len(response.text)} of {len(expected.text)} characters"
+    fits = request.tokens <= circumstances.context
+    if not expected.text.startswith(response.text):
+        return Violation("wrong tokens", f"{request.label} got {response.text!r}, not {expected.text!r}")
+    if response.logprobs != expected.logprobs[: len(response.logprobs)]:
+        return Violation("wrong tokens", f"{request.label} got other log probabilities than from a lone node")
+    if response.status == 400:
+        return Violation("false 400", f"{received}: {response.error}") if fits else None
+    if response.error:
+        is_clear = response.status in (200, 502, 503)
+        is_allowed = is_clear and circumstances.exceeds_promise
+        return None if is_allowed else Violation("lost response", f"{received}, and {response.status} {response.error}")
+    if (response.text, response.finish) != (expected.text, expected.finish) and (fits or not response.finish):
+        return Violation("cut response", f"{received}, and ended with {response.finish!r}")
+    return None
+
+
+def judge_recovery(event, circumstances):
+    """Return how a `recovered` event violates an invariant, or None. Nothing bounds the cost of a second loss."""
+    if not event["exact"]:
+        return Violation("inexact failover", f"layers {event['layers']} ({event['reason']})")
+    bound = _RECOMPUTED_IN_PREFILL if circumstances.was_prefilling else _RECOMPUTED_IN_DECODE
+    if not circumstances.exceeds_promise and event["replayed_tokens"] > bound + circumstances.replication_lag:
+        standby = "spare" if event["from_disk"] else "replica"
+        counts = f"recomputed {event['replayed_tokens']} tokens and restored {event['copied_tokens']}"
+        return Violation("recomputation", f"a {standby} {counts} ({event['reason']})")
+    return None
+
+
+def judge_log(name, text):
+    """Return a violation for the first traceback in a node's log, or None."""
+    _, found, rest = text.partition("Traceback (most recent call last)")
+    traceback = rest.partition("\n{")[0]
+    return Violation("traceback", f"{name}: {traceback[-1500:]}") if found else None

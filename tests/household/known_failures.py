@@ -1,0 +1,34 @@
+"""The violations that today's memory management is known to cause. The change that fixes one deletes its entry."""
+
+import re
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class KnownFailure:
+    """A violation whose text matches ``pattern``. With ``after``, one of those disturbances must have preceded it."""
+
+    needs: str
+    pattern: str
+    after: tuple[str, ...] = ()
+
+
+_PAGED = "a paged KV cache, in which a failover adopts the replicated blocks"
+_SPILLING = "replicated caches that spill to disk, and survivors that shed weights"
+_BOUNDED = "a memory budget that covers all processes and follows the machine"
+
+KNOWN_FAILURES = (
+    KnownFailure(_PAGED, r"recomputation: a replica"),
+    KnownFailure(_SPILLING, r"recomputation: a spare"),
+    KnownFailure(_SPILLING, r"lost response: .*the nodes that are left", after=("kill", "power cut", "restart")),
+    KnownFailure(_BOUNDED, r"OOM kill", after=("memory hog",)),
+    KnownFailure(_BOUNDED, r"doctor: .* OOM kill"),
+)
+
+
+def known_failure(violation, disturbances):
+    """Return the entry for a violation in a step with these disturbances, or None."""
+    for known in KNOWN_FAILURES:
+        if re.match(known.pattern, str(violation)) and (not known.after or set(known.after) & set(disturbances)):
+            return known
+    return None
