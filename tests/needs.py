@@ -12,6 +12,7 @@ PACKAGES = {
     "cc": "gcc",
     "certutil": "libnss3-tools",
     "chromium": "chromium",
+    "chromium-headless-shell": "chromium-headless-shell",
     "cron": "cron",
     "curl": "curl",
     "dbus-daemon": "dbus-daemon",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+
 import pytest
 
 from tests.api.dashboard.browser import Browser, chromium
@@ -13,4 +15,5 @@ def browser(request: pytest.FixtureRequest) -> Browser:
     """Chromium; skips where there is none."""
     if chromium() is None:
         pytest.skip("no Chromium on this machine (Debian: apt-get install chromium)")
-    return kept(request, Browser)
+    # The headless shell has the same engine without the windows and tabs, which take much of the CPU time.
+    return kept(request, lambda: Browser(shutil.which("chromium-headless-shell")))
