@@ -176,7 +176,9 @@ class NodeMemory:
                 on_wait()
                 await tick(_POLL_S)
         self._started.add(replica)
-        self.divide()
+        for each, size in self.divide().items():
+            if not each.outgrowing(size):  # This engine needs its memory now, even if a third model has yet to start.
+                each.resize(size, may_defer=False)
         others = [other for other in self._replicas if other is not replica]
         deadline = trio.current_time() + _RESIZE_TIMEOUT_S
         for other in others:

@@ -24,7 +24,8 @@ class Holder:
         self.pass_ends_at = trio.current_time() + pass_s
 
     def resize(self, kv_bytes, may_defer):
-        self.kv_bytes = kv_bytes
+        if not may_defer:
+            self.kv_bytes = kv_bytes
 
     def loses_context(self, kv_bytes):
         return False
