@@ -31,19 +31,6 @@ def test_the_standby_takes_over_from_its_copy(four_halves):
     assert killed_once_copied(four_halves, ["n1", "n2"], "n4", max_tokens=200) == expected(PROMPT, 200)
 
 
-@pytest.mark.model
-@pytest.mark.torch
-def test_a_lane_takes_over_half_of_smollm2(smollm2_room):
-    body = {"prompt": "Once upon a time", "max_tokens": 48, "drafts": False}
-    with smollm2_room.client("n1") as client:
-        right = streamed(client, route=["n3"], **body).tokens
-        seen = streamed(
-            client, route=["n1", "n2"], strike=lambda _: smollm2_room.kill("n2"), hops=(0,), after=36, **body
-        )
-    assert seen.tokens == right
-    assert max(one["copied_tokens"] for one in seen.final["recoveries"]) > 0
-
-
 def test_a_prompt_outlives_a_kill_on_the_disk_until_it_is_erased():
     body = {"prompt": None, "tokens": list(range(32, 112)) * 8, "max_tokens": 4}
     with LocalRoom("hash:4,step_ms=100", common=["--cache-disk-mb", "10"]) as room:

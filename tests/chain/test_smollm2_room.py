@@ -4,29 +4,33 @@ from __future__ import annotations
 
 import os
 import signal
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from meshd.cli.local_room import LocalRoom
 from tests.rooms import MB, children, mapped_bytes, noise, streamed, until
 
-pytestmark = [pytest.mark.daemon, pytest.mark.model]
+pytestmark = [pytest.mark.daemon, pytest.mark.model, pytest.mark.torch]
 PROMPT = "Once upon a time, in a lighthouse by the sea, there lived"
 TOKENS = 40
 
 
-@pytest.mark.parametrize("kind", ["kill", "freeze"])
-def test_a_stage_dies_in_mid_answer(smollm2_room: LocalRoom, kind: str) -> None:
-    def strike(_names: list[str]) -> None:
-        (smollm2_room.kill if kind == "kill" else smollm2_room.freeze)("n2")
-
-    with smollm2_room.client("n1") as client:
-        undisturbed = client.post("/chain", {"prompt": PROMPT, "max_tokens": TOKENS, "route": ["n3"]})
-        seen = streamed(client, strike=strike, after=10, prompt=PROMPT, max_tokens=TOKENS, route=["n1", "n2"])
+def recovery_from(room: LocalRoom, fault: Callable[[str], None], after: int, **body: Any) -> Any:
+    """Return the recovery of a response whose second half fails after so many tokens, and check that no token changes."""
+    with room.client("n1") as client:
+        undisturbed = client.post("/chain", {**body, "route": ["n3"]})
+        seen = streamed(client, strike=lambda _names: fault("n2"), hops=(1,), after=after, route=["n1", "n2"], **body)
     assert seen.tokens == undisturbed["tokens"]
     (lost,) = seen.final["recoveries"]
     assert (lost["from"], lost["to"], lost["exact"]) == ("n2", "n3", True)
+    return lost
+
+
+def test_a_stage_freezes_in_mid_answer(smollm2_room: LocalRoom) -> None:
+    recovery_from(smollm2_room, smollm2_room.freeze, 10, prompt=PROMPT, max_tokens=TOKENS)
 
 
 def test_a_schema_and_the_logprobs_of_a_prompt(smollm2_room: LocalRoom) -> None:
@@ -73,6 +77,11 @@ def test_what_the_processes_take(smollm2_room: LocalRoom) -> None:
     # the linears of its half, head included: those count against the node's capacity and are no runtime.
     copies = sum(model["layer_bytes"][15:]) + model["head_bytes"]
     assert mapped_bytes(worker, "RssAnon") <= 400 * MB + copies
+
+
+def test_a_lane_takes_over_a_killed_stage_from_the_replicated_cache(smollm2_room: LocalRoom) -> None:
+    lost = recovery_from(smollm2_room, smollm2_room.kill, 36, prompt="Once upon a time", max_tokens=48, drafts=False)
+    assert lost["copied_tokens"] > 0
 
 
 def engine_workers(pid: int) -> list[int]:
