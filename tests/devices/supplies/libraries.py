@@ -123,8 +123,7 @@ def own_archive():
     """Return the path of an archive for this Linux and this processor, whose kernels are optimised like the official ones."""
     flags = Path("/proc/cpuinfo").read_text().split()
     *_, best = (variant for variant, flag in VARIANTS[platform.machine()].items() if flag in flags)
-    # libllama and libmtmd only build the graphs that the kernels compute, and -O2 would compile them 40 % longer.
-    steps = (("-O3 -DNDEBUG", _kernels([best])), ("-O1 -DNDEBUG", (*LLAMA, *MTMD)))
+    steps = (("-O3 -DNDEBUG", _kernels([best])), ("-O2 -DNDEBUG", (*LLAMA, *MTMD)))
     return _built(None, ("-DLLAMA_BUILD_MTMD=ON",), steps)
 
 
