@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 # A failover may recompute this many tokens beyond those that replication had not yet delivered (docs/recovery.md).
 _RECOMPUTED_IN_DECODE = 256
 _RECOMPUTED_IN_PREFILL = 2048
-_LOSSES = {"kill", "power cut", "restart", "freeze", "outage", "worker kill", "worker freeze"}
+_LOSSES = {"kill", "power cut", "restart", "freeze", "outage", "worker kill", "worker freeze", "OOM kill"}
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class KnownFailure:
-    """A violation whose text matches ``pattern``. With ``after``, one of those disturbances must have preceded it."""
+    """A violation that matches ``pattern``, and what its fix ``needs``. One of ``after``, if any, must have preceded it."""
 
     needs: str
     pattern: str

@@ -193,11 +193,13 @@ class Runner:
                 self._expect("doctor", partial(checks.unreported_gap, self._home))
 
     def _check_oom_kills(self):
-        for device in self._ours:
+        for device in self._home.devices:
             if kills := device.limits.kills - self._oom_kills[device]:
                 self._oom_kills[device] += kills
+                self._disturbances += ["OOM kill"] * kills
+                if device not in self._ours:
+                    continue
                 self._report(Violation("OOM kill", f"{kills} on {device.name}, which has {device.memory_mb} MB"))
-                self._disturbances.append("OOM kill")
                 if silence := checks.unreported(device, "out of memory", "the OOM kill"):
                     self._report(Violation("doctor", silence))
 
@@ -241,9 +243,12 @@ class Runner:
     def _report(self, violation):
         if violation is None:
             return
-        is_known = known_failure(violation, self._disturbances) is not None
-        (self._outcome.known if is_known else self._outcome.violations).append(violation)
-        self._note(f"{'known failure' if is_known else 'VIOLATION'}: {violation}")
+        if known := known_failure(violation, self._disturbances):
+            self._outcome.known.append(violation)
+            self._note(f"known failure: {violation} (needs {known.needs})")
+        else:
+            self._outcome.violations.append(violation)
+            self._note(f"VIOLATION: {violation}")
 
     def _note(self, text):
         self._outcome.trace.append(f"{time.monotonic() - self._began:5.0f} s  {text}")

@@ -20,7 +20,8 @@ from tests.household.models import Library
 from tests.household.runner import Runner
 from tests.released.checkout import RELEASES, code_from, export
 
-FIXED_SEEDS = (1, 2)
+# Against 2a10dc34, this seed finds a cut response, a false 400 and an OOM kill.
+FIXED_SEEDS = (546,)
 
 
 def seeds(variables):
