@@ -231,7 +231,6 @@ class ResidencyService:
             # model always loads as many layers as fit.
             for resident in residents:
                 resident.host.served.note_memory(lost=False)
-                resident.host.usage.note_layers(now, lacking=False)
 
     def _reconcile_tokenizers(self, residents: list[_Resident], now: float) -> None:
         """Start the tokenizers that are needed and stop the others.
@@ -256,20 +255,9 @@ class ResidencyService:
         for host in sorted((resident.host for resident in residents), key=lambda host: host.usage.ended_at):
             if host.usage.asked and _has_arrived(host):
                 host.usage.served(now)
-            host.usage.note_layers(now, lacking=self._lacks_layers(host))
             others = [each for digest, each in known if digest == host.digest]
             host.usage.update(others, clock, self._keep_s, now, rival=bool(waiting - {host.digest}))
             clock = max(clock, host.usage.used)
-
-    def _lacks_layers(self, host: ModelHost) -> bool:
-        """Return whether some layers of a model are in no node's memory, although the planner could load them.
-
-        Layers that are being evicted count as present, or the requests that they finish would cancel the eviction.
-        """
-        if host.served.spec is None or self.too_large(host) or not self._is_planned(host):
-            return False
-        held = (member.advert.offer.layers for member in host.roster.directory.holders(host.digest))
-        return bool(missing(filter(None, held), host.served.spec.whole))
 
     def _note_turn(self, resident: _Resident, now: float) -> None:
         host = resident.host
