@@ -1,10 +1,11 @@
-"""The invariants that can be judged from a record alone. `runner` checks those that need a running room."""
+"""The invariants that can be judged from a record alone. `checks` has those that need a running room."""
 
 from dataclasses import dataclass, field
 
 # A failover may recompute this many tokens beyond those that replication had not yet delivered (docs/recovery.md).
-_RECOMPUTED_IN_DECODE = 256
-_RECOMPUTED_IN_PREFILL = 2048
+_RECOMPUTED = 256
+# These caches are replicated in snapshots, which are further apart during prefill.
+_RECOMPUTED_IN_PREFILL = {"hybrid": 2048, "compressed": 2048}
 _LOSSES = {"kill", "power cut", "restart", "freeze", "outage", "worker kill", "worker freeze", "OOM kill"}
 
 
@@ -58,11 +59,11 @@ def judge_response(request, response, expected, circumstances):
     return None
 
 
-def judge_recovery(event, circumstances):
+def judge_recovery(event, cache, circumstances):
     """Return how a `recovered` event violates an invariant, or None. Nothing bounds the cost of a second loss."""
     if not event["exact"]:
         return Violation("inexact failover", f"layers {event['layers']} ({event['reason']})")
-    bound = _RECOMPUTED_IN_PREFILL if circumstances.was_prefilling else _RECOMPUTED_IN_DECODE
+    bound = _RECOMPUTED_IN_PREFILL.get(cache, _RECOMPUTED) if circumstances.was_prefilling else _RECOMPUTED
     if not circumstances.exceeds_promise and event["replayed_tokens"] > bound + circumstances.replication_lag:
         standby = "spare" if event["from_disk"] else "replica"
         counts = f"recomputed {event['replayed_tokens']} tokens and restored {event['copied_tokens']}"

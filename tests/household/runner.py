@@ -1,12 +1,14 @@
 """Plays a history in a home, and collects the violated invariants."""
 
-import contextlib
 import random
 import shutil
+import subprocess
 import time
 from collections import defaultdict
 from dataclasses import dataclass, field
 from functools import partial
+
+import httpx
 
 from meshd.cli.local_room import LocalRoom
 from tests.household import apps, checks
@@ -52,7 +54,8 @@ class Runner:
         self._rng = random.Random(history.seed)
         self._chats = defaultdict(list)
         self._models = {CHAT}
-        self._disturbances = []
+        self._disturbances = []  # These kinds have occurred in the current step.
+        self._context = 0  # The room advertised this context when it was last healthy.
         self._began = time.monotonic()
         self._outcome = Outcome()
 
@@ -61,13 +64,17 @@ class Runner:
         self._note(self._history)
         with self._home:
             self._build(logs)
-            with contextlib.suppress(_Broken):
+            try:
                 at_start = self._start()
                 self._fill_caches()
                 for number, step in enumerate(self._history.steps, 1):
                     self._note(f"step {number}: {step}")
                     self._play(step)
                 self._shut_down(at_start)
+            except _Broken:
+                self._note("the history ends early")
+            except (AssertionError, TimeoutError, subprocess.TimeoutExpired, httpx.HTTPError) as error:
+                self._report(Violation("unresponsive node", repr(error)))
             self._check_oom_kills()
             for device in self._ours:
                 self._report(judge_log(device.name, device.node.log.read_text(errors="replace")))
@@ -178,7 +185,7 @@ class Runner:
         self._check_oom_kills()
         found = [judge_response(each.request, each.response, each.expected, circumstances) for each in player.exchanges]
         recoveries = [event for event in player.events() if event["ev"] == "recovered"]
-        found += [judge_recovery(event, circumstances) for event in recoveries]
+        found += [judge_recovery(event, self._history.cache, circumstances) for event in recoveries]
         errors = sum(bool(each.response.error) for each in player.exchanges)
         self._note(f"{len(player.exchanges)} requests, {errors} errors, {len(recoveries)} failovers")
         for violation in dict.fromkeys(found):
