@@ -1,7 +1,9 @@
 """A store that hangs holds up neither the event loop nor a start, and is named."""
 
+import itertools
 import os
 import threading
+from collections import defaultdict
 from unittest import mock
 
 import pytest
@@ -81,7 +83,11 @@ def test_readings_that_never_end_become_a_fault_for_the_room_to_see(tmp_path, mo
 
 def test_a_store_that_is_always_slow_is_still_read(tmp_path, monkeypatch):
     async def slowly(read, **_options):
-        with mock.patch("meshd.hosting.stored.store_reader.time", monotonic=mock.Mock(side_effect=[0.0, 3.0])):
+        # Each thread has its own clock, because the abandoned scan of an earlier test may still be running.
+        clocks = defaultdict(lambda: itertools.count(0.0, 3.0))
+        with mock.patch(
+            "meshd.hosting.stored.store_reader.time", monotonic=lambda: next(clocks[threading.get_ident()])
+        ):
             found = read()
         await trio.sleep(3.0)
         return found
