@@ -59,7 +59,12 @@ class ReconnectDeadline:
         possible = [
             member for member in members if member.may_return or (doubt_routers and member.may_return_behind_router)
         ]
-        if awaited := {member.node_id for member in possible if member.awaited}:
+        if awaited := {member.node_id for member in possible if member.awaited or self._is_newly_missed(member)}:
             self._nodes |= awaited
             self._until = max(self._until, now + GRACE_S)
         return [member for member in possible if member.node_id in self._nodes and now < self._until]
+
+    def _is_newly_missed(self, member: Member) -> bool:
+        """Return whether the request arrives late in an outage, when gossip has given up but earlier requests still wait."""
+        is_recent = member.last_heard_s is not None and member.last_heard_s < RECONNECT_TIMEOUT_S
+        return member.is_dead and is_recent and member.node_id not in self._nodes

@@ -29,6 +29,15 @@ async def test_a_chat_of_any_length_survives_an_outage(script):
 
 
 @long_story
+async def test_a_request_that_arrives_late_in_an_outage_waits_too(script):
+    entry, other = await script.build(HALVES, spares=False)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(script.silence, other, 14)
+        await trio.sleep(13)
+        await script.chat(entry, 0.3)
+
+
+@long_story
 async def test_a_response_that_has_left_the_spare_can_fill_the_context(script):
     entry, other = await script.build(HALVES, spares=True)
     attempt = await script.chat(entry, 0.02, partial(script.silence, other, 8), tokens=int(0.9 * script.context))
