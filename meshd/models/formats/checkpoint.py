@@ -134,7 +134,10 @@ def read_checkpoint(folder: Path) -> Checkpoint:
     # None of the indexed files exist, so the index may be stale.
     if not any((folder / file).is_file() for file in files):
         with contextlib.suppress(ModelRefused):
-            return _read_unindexed(folder)
+            unindexed = _read_unindexed(folder)
+            # A running download may have delivered the first indexed file in the meantime.
+            if not any(tensor.file in files for tensor in unindexed.tensors.values()):
+                return unindexed
     damaged: dict[str, str] = {}
     headers = {file: _header_of(folder / file, damaged) if (folder / file).is_file() else None for file in files}
     anywhere = {name: tensor for header in headers.values() for name, tensor in (header or {}).items()}

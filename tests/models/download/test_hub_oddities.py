@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import socket
 import socketserver
 import threading
@@ -14,6 +15,7 @@ from meshd.models.download.huggingface.hub import HubRepository
 from meshd.models.download.huggingface.hub_choice import choose_gguf, gguf_models
 from meshd.models.download.huggingface.hub_tensors import open_hub_gguf
 from meshd.models.download.pull import PullHooks, pull
+from meshd.models.formats import checkpoint
 from meshd.models.formats.checkpoint import INDEX_FILE, read_checkpoint
 from meshd.models.names import find_model
 from meshd.models.storage.store import ModelStore
@@ -127,6 +129,21 @@ def test_shards_are_read_by_their_headers_where_the_index_is_wrong(hub, store, t
     assert model.spec.digest == wanted.spec.digest
     assert json.loads((model.path / INDEX_FILE).read_text())["weight_map"] == right
     assert not read_checkpoint(model.path).absent
+
+
+def test_the_index_is_kept_if_its_first_file_arrives_during_the_reading(tmp_path, monkeypatch):
+    first = min(write_model(tmp_path / "source", files=2).glob("*.safetensors"))
+    folder = tmp_path / "download"
+    folder.mkdir()
+    (folder / INDEX_FILE).write_text(first.with_name(INDEX_FILE).read_text().replace(first.name, "first.safetensors"))
+    read_unindexed = checkpoint._read_unindexed
+
+    def deliver_and_read(path):
+        shutil.copy(first, folder / "first.safetensors")
+        return read_unindexed(path)
+
+    monkeypatch.setattr(checkpoint, "_read_unindexed", deliver_and_read)
+    assert read_checkpoint(folder).absent
 
 
 # --- how it comes -----------------------------------------------------------------------------------------------------
