@@ -125,6 +125,7 @@ class KvShortage:
 
     why: str
     is_passing: bool
+    is_planned: bool = False  # The room will load the missing layers on demand, and then holds the request.
 
 
 class AnnouncedContext:
@@ -186,7 +187,8 @@ class AnnouncedContext:
         left = f"hold only {tokens} tokens" if tokens else "have no memory for it"
         cause = f"{describe_gone(gone, addresses=False)}: {remedy(gone)}" if gone else "others may return"
         is_passing = was_announced and (may_return or bool(directory.loads(spec.digest)))
-        return KvShortage(f"the nodes that are left {left}; {cause}", is_passing)
+        is_planned = needed <= self._planned() and bool(_gaps(directory, spec.digest, spec.num_layers))
+        return KvShortage(f"the nodes that are left {left}; {cause}", is_passing, is_planned)
 
     def _gone(self, directory: Directory) -> bool:
         return not all(member and _present(member) for member in map(directory.get, self._nodes))

@@ -36,6 +36,8 @@ class ModelUsage:
         self.running = 0
         # These are the start times of the requests that are waiting for the model to load.
         self.waiting: list[float] = []
+        # Since this time, the running requests have needed layers that are in no node's memory.
+        self._lacking_since: float | None = None
         self.demand, self.used = Demand.KEPT, 0
         self.keep_s: float | None = None
         self.ended_at = -math.inf
@@ -58,6 +60,11 @@ class ModelUsage:
         The keep-alive may have been set on this node, or on the node that received the last request.
         """
         return self._expiry_ordered or self._newest.keep_s is not None
+
+    @property
+    def all_wait(self) -> bool:
+        """Whether every running request waits for layers to be loaded, even if it runs them from disk meanwhile."""
+        return self._lacking_since is not None or self.running <= len(self.waiting)
 
     def keep(self, keep_s: float, now: float) -> None:
         """Set the keep-alive that an operator gives the model."""
@@ -94,6 +101,13 @@ class ModelUsage:
 
     def end_wait(self, began: float) -> None:
         self.waiting.remove(began)
+
+    def note_layers(self, now: float, *, lacking: bool) -> None:
+        """Record whether some layers have yet to be loaded. Requests that are already running then count as waiting."""
+        if not (lacking and self.running):
+            self._lacking_since = None
+        elif self._lacking_since is None:
+            self._lacking_since = now
 
     def ended(self, keep_s: float | None, now: float) -> None:
         """Record that a request has ended. ``keep_s`` is its keep-alive, if it has one."""
@@ -135,8 +149,8 @@ class ModelUsage:
             self.demand = Demand.RECENT if now - self.ended_at < RECENT_S else Demand.KEPT
 
     def _active(self, now: float) -> Demand | None:
-        if self.waiting:
-            return Demand.OVERDUE if now - min(self.waiting) >= OVERDUE_S else Demand.WAITING
+        if waits := [since for since in (*self.waiting, self._lacking_since) if since is not None]:
+            return Demand.OVERDUE if now - min(waits) >= OVERDUE_S else Demand.WAITING
         if self.asked:
             return Demand.WAITING
         return Demand.BUSY if self._busy(now) else None

@@ -117,6 +117,8 @@ class Elector:
         # The serving engine has this range in memory, which may be wider than the advertised range.
         self._loaded: LayerRange | None = None
         self._was_whole = False  # The room has served all layers at some point since this node took its range.
+        # While the layers drain, this says whether the node will load another range to complete the same model.
+        self.is_repartitioning = False
         self._next_ask = 0  # This counter numbers the requests that ask peers to keep layers loaded.
 
     @property
@@ -343,18 +345,28 @@ class Elector:
         because the planner does not know that history, and treats suspect or unverified nodes as not serving.
         """
         planned = self._planned_layers(now)
-        if planned is None or self.held is None:
+        if self.held is None or (planned is None and not self._is_stranded_in_use(now)):
             return True
         if planned == self.held:
             return False
         if self._should_yield(self._plan(self.held, now)[1]):
             return True
-        if self._answers() or not self._is_obtainable(planned):
+        if planned is None or self._answers() or not self._is_obtainable(planned):
             return False
         if not self._was_whole:
             return True
         expected = [self.held, *(other.layers for other in self._others(now) if other.layers)]
         return 0 in counts(expected, self._sizes.num_layers) and not self.held.covers(planned)
+
+    def _is_stranded_in_use(self, now: float) -> bool:
+        """Return whether the model has requests, although it is incomplete both now and in the plan.
+
+        The planner gives the shards of such a model away, even for another model's second replica. Its requests run on
+        spares or wait for a failover, so the node gives its shard only to a model for which a request waits.
+        """
+        goal = self._plan(self.held, now)[1]
+        model = goal.model(self._spec.digest)
+        return self.demand >= Demand.BUSY and not self._answers() and not (model and model.replicas(goal.parts))
 
     def _should_yield(self, goal: Layout) -> bool:
         """Return whether to unload the layers, because other replicas cover them or a waiting model needs the memory."""
@@ -752,6 +764,8 @@ class Elector:
 
     def _drain(self, task: ReplicaTask, now: float) -> list[Effect]:
         """Drop the layers once no request uses them, or cancel the drain if they are needed again."""
+        is_incomplete = self._watch.mine is not None and not self._answers()
+        self.is_repartitioning = is_incomplete and self._plan(None, now)[1].part(self.me, self._spec.digest) is not None
         if task.why == YIELD:
             if not self._may_yield(now):
                 return self._give_up(now, _YIELD_POLL_S)
@@ -766,7 +780,7 @@ class Elector:
             task.due = now + _POLL_S
             return []
         task.enter(TaskPhase.DROPPING, due=NEVER)
-        return [Drop(task.layers, for_good=True)]
+        return [Drop(task.layers, for_good=not self.is_repartitioning)]
 
     def _is_wanted_again(self, now: float) -> bool:
         """Return whether to cancel the drain and keep the layers.
@@ -796,6 +810,6 @@ class Elector:
         return []
 
     def _give_up(self, now: float, wait_s: float) -> list[Effect]:
-        self._task, self._left = None, None
+        self._task, self._left, self.is_repartitioning = None, None, False
         self._consider_at = now + wait_s
         return [SendClaim(self._my_claim(None))]

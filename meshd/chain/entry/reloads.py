@@ -40,6 +40,10 @@ class ReloadTracker:
             if self._crashed.setdefault(hop.node_id, hop.generation) != hop.generation:
                 self.crashed_twice = hop.node_id
 
+    def load_planned(self, now: float) -> None:
+        """Record that the room will load the missing layers, although its nodes may first have to free the memory."""
+        self._until = now + GRACE_S
+
     def record_success(self, now: float) -> None:
         """Record that the request has computed a token or a prefill chunk."""
         self._until = -math.inf

@@ -246,6 +246,8 @@ class Rerouter:
 
     def _expects(self, missing: tuple[LayerRange, ...], now: float) -> bool:
         """Return whether the ``missing`` layers are expected back, after a reload or a brief outage."""
+        if (shortage := self._shortage(self._steps.reserved)) and shortage.is_planned:
+            self._reloads.load_planned(now)
         is_reloading = self._reloads.expects(missing, now) and now < self._stalled_at
         return self.hiccups.expects_reconnect(missing, now) or is_reloading
 

@@ -14,6 +14,7 @@ from typing import Final
 import trio
 
 from meshd.background import BackgroundScheduler
+from meshd.chain.context import best_route
 from meshd.chain.copies.service import CopyService
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.embeddings.service import EmbeddingService
@@ -311,8 +312,18 @@ class ModelHost:
 
     def _busy(self) -> bool:
         """Return whether this host's layers are computing, or accepted requests still need them."""
+        if self._repartition_is_awaited():
+            return False
         computing = self.chain.running + self.embeddings.running
-        return computing > 0 or (not self.hidden and self.usage.running > len(self.usage.waiting))
+        return computing > 0 or not (self.hidden or self.usage.all_wait)
+
+    def _repartition_is_awaited(self) -> bool:
+        """Return whether a session fits no route until this node has loaded its next range, and so cannot finish first."""
+        election = self.serving.replica.election if self.serving.replica else None
+        if election is None or not election.elector.is_repartitioning or self.served.spec is None:
+            return False
+        tokens, _ = best_route(self.roster.directory, self.served.spec)
+        return any(hop.reserved > tokens for hop in self.chain.hops if not self.chain.hops.orphaned(hop.session))
 
     def _scope_for(self, peer: NodeId) -> str:
         """Return the model digest with which to tag streams to ``peer``, or "" if the peer serves only this model."""

@@ -17,6 +17,7 @@ from typing import Final
 import trio
 
 from meshd.chain.entry.replicas import arriving, awaits_placement, spared
+from meshd.chain.routing.offline_holders import gone_holders
 from meshd.config import Config
 from meshd.directory import Directory, Member, Roster
 from meshd.election.demand import RECENT_S, EvictionProtection
@@ -231,6 +232,7 @@ class ResidencyService:
             # model always loads as many layers as fit.
             for resident in residents:
                 resident.host.served.note_memory(lost=False)
+                resident.host.usage.note_layers(now, lacking=False)
 
     def _reconcile_tokenizers(self, residents: list[_Resident], now: float) -> None:
         """Start the tokenizers that are needed and stop the others.
@@ -255,9 +257,17 @@ class ResidencyService:
         for host in sorted((resident.host for resident in residents), key=lambda host: host.usage.ended_at):
             if host.usage.asked and _has_arrived(host):
                 host.usage.served(now)
+            host.usage.note_layers(now, lacking=self._lacks_layers(host))
             others = [each for digest, each in known if digest == host.digest]
             host.usage.update(others, clock, self._keep_s, now, rival=bool(waiting - {host.digest}))
             clock = max(clock, host.usage.used)
+
+    def _lacks_layers(self, host: ModelHost) -> bool:
+        """Return whether some layers of a model are in no node's memory, although the planner could load them.
+
+        Layers that are being evicted count as present, or the requests that they finish would cancel the eviction.
+        """
+        return not self.too_large(host) and self._is_planned(host) and bool(_layers_in_no_memory(host))
 
     def _note_turn(self, resident: _Resident, now: float) -> None:
         host = resident.host
@@ -283,7 +293,7 @@ class ResidencyService:
         for resident in residents:
             host, replica = resident.host, resident.replica
             self._note_lost_memory(host)
-            replica.see(self._outlook.layout, asked=host.usage.asked)
+            replica.see(self._outlook.layout, asked=host.usage.asked or _has_lost_shard(host))
             if self.shares and replica.election is not None and goal.get(host.digest) != replica.assigned:
                 replica.election.reconsider()
 
@@ -375,6 +385,19 @@ def _is_changing(member: Member, digest: str) -> bool:
         if offer.digest != digest and can_hold and offer.assigned is None and not offer.residence.movable:
             return True  # That model is being unloaded.
     return False
+
+
+def _layers_in_no_memory(host: ModelHost) -> list[LayerRange]:
+    if host.served.spec is None:
+        return []
+    held = (member.advert.offer.layers for member in host.roster.directory.holders(host.digest))
+    return missing(filter(None, held), host.served.spec.whole)
+
+
+def _has_lost_shard(host: ModelHost) -> bool:
+    """Return whether a device that is now offline held layers that no other node has in memory."""
+    gaps = _layers_in_no_memory(host)
+    return bool(gaps and gone_holders(host.roster.directory, host.digest, gaps))
 
 
 def _has_arrived(host: ModelHost) -> bool:

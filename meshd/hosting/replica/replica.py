@@ -338,7 +338,7 @@ class Replica:
     def see(self, layout: Layout, *, asked: bool) -> None:
         """Store which models occupy each node's memory, as input for choosing this node's layers.
 
-        ``asked`` means that an operator has just requested this model.
+        ``asked`` means that an operator has just requested this model, or that it has lost a device.
         """
         self._layout, self._asked = layout, asked
 

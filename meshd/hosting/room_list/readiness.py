@@ -340,11 +340,7 @@ async def using(
             if _unspared(host, residency.awaited(host, deadline_s, may_elect=True)):
                 with _waiting(host.name, deadline_s) as wait, residency.demanding(host):
                     await _until_loaded(host, residency, wait, deadline_s)
-            # If some layers have to run from disk, advertise the request as waiting, so that the room loads them into
-            # memory.
-            from_disk = bool(residency.awaited(host, deadline_s, may_elect=False))
-            with residency.demanding(host) if from_disk else contextlib.nullcontext():
-                yield
+            yield
         finally:
             host.usage.finished(keep_s, trio.current_time())
 
