@@ -21,6 +21,7 @@ PACKAGES = {
     "haproxy": "haproxy",
     "ip": "iproute2",
     "miniupnpd": "miniupnpd",
+    "mkfs.ext4": "e2fsprogs",
     "nft": "nftables",
     "nginx": "nginx",
     "openssl": "openssl",
