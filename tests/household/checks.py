@@ -60,12 +60,28 @@ def unhealed(home):
         for key in ("missing", "loading", "not_admitted", "spare_pending"):
             if hive.get(key):
                 return f"{device.name} reports {key} {hive[key]}"
-        if unprotected := [name for name, slowdown in hive["without"] if slowdown is None]:
-            return f"{device.name} knows no spare for {unprotected}: {hive.get('no_spare')}"
+        if _unprotected(hive) and not displaced_spares(home):
+            return f"{device.name} knows no spare for {_unprotected(hive)}: {hive.get('no_spare')}"
         if not context_of(device):
             return f"{device.name} advertises no context"
         views.add(str(hive["stages"]))
     return f"the nodes disagree: {views}" if len(views) > 1 else strangers(home)
+
+
+def _unprotected(hive):
+    return [name for name, slowdown in hive["without"] if slowdown is None]
+
+
+def displaced_spares(home):
+    """A node keeps spares only beside layers of the same model, so waiting cannot help once other models have displaced those."""
+    loaded = {
+        device.name: [model["model"] for model in (device.get("/status") or {}).get("models", ()) if model["layers"]]
+        for device in home.devices
+    }
+    holders = [name for name, models in loaded.items() if CHAT in models]
+    if len(holders) == 1 and all(loaded.values()):
+        return f"{holders[0]} has no spare, because all other nodes hold only other models"
+    return ""
 
 
 def busy(home):

@@ -28,6 +28,7 @@ class Circumstances:
     # These describe the device of the step's first loss, just before that loss.
     replication_lag: int = 0
     was_prefilling: bool = False
+    was_unprotected: bool = False
 
     @property
     def losses(self):
@@ -36,8 +37,9 @@ class Circumstances:
 
     @property
     def exceeds_promise(self):
-        """Whether the room has lost more than one node. A full disk counts as a loss, because its node drops its spares."""
-        return len(self.losses) + ("full disk" in self.disturbances) > 1
+        """Whether the room has lost more nodes than it can survive. A node with a full disk drops its spares."""
+        lacks_spares = self.was_unprotected or "full disk" in self.disturbances
+        return len(self.losses) > (0 if lacks_spares else 1)
 
 
 def judge_response(request, response, expected, circumstances):

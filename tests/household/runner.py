@@ -205,6 +205,7 @@ class Runner:
                 self._oom_kills[device] += kills
                 self._disturbances += ["OOM kill"] * kills
                 if device not in self._ours:
+                    self._note(f"OOM kill on the released neighbour, {device.name}")
                     continue
                 self._report(Violation("OOM kill", f"{kills} on {device.name}, which has {device.memory_mb} MB"))
                 if silence := checks.unreported(device, "out of memory", "the OOM kill"):
@@ -213,6 +214,8 @@ class Runner:
     def _heal(self):
         self._require("healing", partial(checks.unhealed, self._home))
         self._require("release", partial(checks.busy, self._home))
+        if displaced := checks.displaced_spares(self._home):
+            self._report(Violation("no spare", displaced))
         self._context = min(until(partial(checks.context_of, each), "a context") for each in self._ours)
         self._note(
             f"healthy with the stages {checks.hive_of(self._ours[0])['stages']} and a context of {self._context}"

@@ -113,6 +113,7 @@ class StepPlayer:
         if not self.circumstances.losses:
             status = device.get("/status") or {}
             self.circumstances.replication_lag = status.get("copies_behind", 0)
+            self.circumstances.was_unprotected = bool(checks.displaced_spares(self._home))
             self.circumstances.was_prefilling = not all(each.response.text for each in self.exchanges)
         self.circumstances.disturbances.append(disturbance.kind)
         self.struck.append((disturbance.kind, device))

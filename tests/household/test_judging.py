@@ -50,6 +50,8 @@ def test_a_chat_grows_to_the_context_and_no_further():
         (Response("a", error="gone"), Circumstances(1000, ["kill", "full disk"]), None),
         (Response("a", error="gone"), Circumstances(1000, ["kill", "key rotation"]), "lost response"),
         (Response("a", error="gone"), Circumstances(1000, ["kill", "outage"]), None),
+        (Response("a", error="gone"), Circumstances(1000, ["kill"], was_unprotected=True), None),
+        (Response("a", error="gone"), Circumstances(1000, was_unprotected=True), "lost response"),
         (Response(status=500, error="bug"), Circumstances(1000, ["kill", "outage"]), "lost response"),
     ],
 )
