@@ -313,7 +313,7 @@ class Session:
         if paused_s := self._clock.discount_pause(now):
             self._contacts.liveness.discount_suspension(now)
             self._rerouter.hiccups.discount_suspension(paused_s)
-            self._progress(now)
+            self._hedge_timer.paused(now, self._window.rows_ahead(self._current), self._clock.remaining_s(now))
         if now >= self._clock.ends_at:
             return self._fail(self._clock.timeout(self._stall_cause(), len(self.ids) - self._steps.prompt_len, now))
         if home := self._rerouter.restored_home_route(now):

@@ -53,6 +53,7 @@ class HedgeTimer:
         self.ask_at = now
         self.hedge_at = now
         self._factor = 1.0
+        self._was_paused = False
 
     @property
     def first(self) -> bool:
@@ -67,6 +68,17 @@ class HedgeTimer:
         is_slow_anyway = wait_s >= 2 * MIN_HEDGE_DELAY_S
         self.ask_at = now + (MIN_HEDGE_DELAY_S if is_slow_anyway else PROGRESS_POLL_DELAY_S)
         self.hedge_at = now + wait_s
+        self._was_paused = False
+
+    def paused(self, now: float, rows: int, left_s: float) -> None:
+        """Restart the hedging timer after this process was suspended, because replies may be waiting unread.
+
+        The timers of an overloaded process are always late. So polling is never postponed, and hedging only once.
+        """
+        if not self._was_paused:
+            self.progress_at = now
+            self.hedge_at = now + self._wait_s(rows, left_s)
+            self._was_paused = True
 
     def token(self) -> None:
         """Reset the exponential backoff of the hedge delay, because a token has arrived."""

@@ -10,7 +10,7 @@ import pytest
 from meshd.chain.effects import Fail, Failover, Send, Watch
 from meshd.chain.effects import SessionEffect as Effect
 from meshd.chain.entry.session import Session
-from meshd.chain.messages import LossReason, Lost, Phase, Progress, Step
+from meshd.chain.messages import Ask, LossReason, Lost, Phase, Progress, Step
 from meshd.chain.request import GenerationRequest
 from meshd.errors import StageUnavailable
 from meshd.inference.engine import NONDETERMINISTIC_ARITH_PREFIX
@@ -183,3 +183,29 @@ def test_a_hop_is_hedged_later_by_the_time_of_other_prompts_while_its_engine_tic
         core.receive(report, A1, now)
         core.tick(now)
     assert now == pytest.approx(hedged_at)
+
+
+def poll_late(entry, phase, *, until):
+    """Fire every timer a second late while the first hop reports this phase, and return the attempts that were sent."""
+    entry.room.holders = {FIRST: (A1,), LAST: (B1,)}
+    now, attempts = 0.0, set()
+    while now < until and not entry.core.over:
+        now = max(now, entry.core.deadline()) + 1.0
+        entry.did(entry.core.tick(now))
+        attempts |= {attempt for _, attempt in entry.sent}
+        entry.core.heard(B1, now)
+        entry.core.heard(A1, now)
+        for effect in entry.effects:
+            if isinstance(effect, Send) and isinstance(ask := effect.message, Ask) and effect.to == A1:
+                entry.core.receive(Progress(ask.session, ask.attempt, ask.seq, FIRST, phase, 0, tick=int(now)), A1, now)
+    return attempts
+
+
+def test_an_overloaded_entry_node_still_sees_that_a_queue_moves():
+    entry = Entry()
+    assert not poll_late(entry, Phase.QUEUED, until=600)
+    assert not entry.core.over
+
+
+def test_an_overloaded_entry_node_still_resends_a_lost_step():
+    assert poll_late(Entry(), Phase.UNSEEN, until=10)
