@@ -117,7 +117,7 @@ class ViewHistory:
     def device(self, layers: LayerRange | None) -> RoomDevice:
         """Return the planner's description of this node, assuming that it holds ``layers``."""
         assert self.mine is not None, "decisions wait for the own advert"  # noqa: S101 - The elector checks this.
-        return replace(RoomDevice.of(self.mine), layers=layers)
+        return _holding(self.mine, layers)
 
     def replicas(self) -> dict[NodeId, LayerRange]:
         """Return the layer ranges of the verified peers that are not suspected to have failed."""
@@ -149,12 +149,12 @@ class ViewHistory:
         found: list[RoomDevice] = []
         for key, advert in sorted(self._adverts.items()):
             kept = advert.offer.layers if advert.offer.loading else advert.offer.assigned
-            device = replace(RoomDevice.of(advert), layers=self._loading(key, now) or kept)
+            device = _holding(advert, self._loading(key, now) or kept)
             claim = claimed.get(key)
             if claim is not None:
                 theirs = (claim.progress <= 0.0, claim.moving, *order(device, self._settings))
                 if theirs < mine and claim.layers is not None:
-                    device = replace(device, layers=claim.layers)
+                    device = _holding(advert, claim.layers)
             elif device.layers is None and now - self._free_since.get(key, now) >= self._settings.idle_s:
                 continue
             found.append(device)
@@ -168,3 +168,10 @@ class ViewHistory:
         awaits_qspec = loading.stage == "proving" and any(advert.offer.trial is not None for advert in adverts)
         is_waiting = awaits_qspec or loading.stage == LOAD_WAITING
         return loading.layers if is_waiting or now - since < self._settings.stalled_s else None
+
+
+def _holding(advert: Advert, layers: LayerRange | None) -> RoomDevice:
+    """Return a node's device as it will be with ``layers``. Its context stays the same unless it has to load them."""
+    offer = advert.offer
+    is_loaded = layers is not None and offer.layers is not None and offer.layers.covers(layers)
+    return replace(RoomDevice.of(advert), layers=layers, kv_tokens=offer.kv_tokens if is_loaded else 0)

@@ -185,7 +185,7 @@ class _View:
         if not self.fits(new):
             return None
         why = self._why(new, cooled=cooled)
-        if not why or (why != "gap" and self._increases_latency(new)):
+        if not why or (why != "gap" and (self._increases_latency(new) or self._leaves_to_smaller_cache(new))):
             return None
         return Move(new, why, _difference(self.old, new), self._beside(new))
 
@@ -203,6 +203,18 @@ class _View:
             return False
         others = [self._shrunk(other, new) or other for other in self.others] if new.covers(self.old) else self.others
         return token_us(self.sizes.spec, [replace(self.mine, layers=new), *others]) > self._token_us
+
+    def _leaves_to_smaller_cache(self, new: LayerRange) -> bool:
+        """Return whether the context would shrink by the margin, because the layers' other holders have less KV memory."""
+
+        def tokens(device: RoomDevice, layers: LayerRange) -> int:
+            return device.kv_tokens or self.sizes.tokens(layers, device.capacity_mb)
+
+        last = self.sizes.num_layers
+        theirs = [(d.layers, tokens(d, d.layers)) for d in self.others if d.layers and d.layers.end <= last]
+        own = tokens(self.mine, self.old)
+        before, after = (context_of([*theirs, (layers, own)], last) for layers in (self.old, new))
+        return after * (1.0 + self.settings.margin) < before
 
     def fits(self, new: LayerRange) -> bool:
         """Return whether the range ``new`` fits on this device, and moving to it leaves no layer without a replica."""

@@ -35,6 +35,8 @@ class RoomDevice:
     # This is true if the device divides its memory among several models. Its weights then never use the memory reserved
     # for the KV cache.
     shares: bool = False
+    # The node advertises this context for ``layers``, or 0 if unknown. A range that was narrowed has freed no memory.
+    kv_tokens: int = 0
 
     @classmethod
     def of(cls, advert: Advert) -> RoomDevice:

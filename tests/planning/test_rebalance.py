@@ -44,6 +44,13 @@ def test_no_move_for_speed_shortens_the_longest_conversation() -> None:
     assert move(fast, slow, spare) is None
 
 
+def test_no_move_for_speed_leaves_layers_to_a_node_with_a_shorter_context() -> None:
+    first, slow = device(1, (0, 15), 260), device(2, (15, 30), 260, layer_ms=3.0)
+    middle = device(3, (15, 20), 260)
+    assert move(slow, first, middle).layers == LayerRange(20, 30)
+    assert move(slow, first, replace(middle, kv_tokens=100)) is None
+
+
 def test_a_spare_replica_fills_a_gap_even_before_it_has_cooled() -> None:
     got = move(device(1, (0, 15)), device(2, (0, 15)), cooled=False)
     assert got is not None
