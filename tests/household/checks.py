@@ -3,6 +3,7 @@
 import time
 from pathlib import Path
 
+from meshd.planning.settings import ElectionSettings
 from tests.household.models import CHAT
 
 # A wait fails after this long without progress. It is longer than any of meshd's own timeouts.
@@ -82,6 +83,13 @@ def displaced_spares(home):
     if len(holders) == 1 and all(loaded.values()):
         return f"{holders[0]} has no spare, because all other nodes hold only other models"
     return ""
+
+
+def lost_context(device, before):
+    """The planner accepts a layout whose context is shorter by its margin."""
+    context = context_of(device) or 0
+    is_lost = context * (1 + ElectionSettings().margin) < before
+    return f"{device.name} advertises a context of {context} instead of {before}" if is_lost else ""
 
 
 def busy(home):
