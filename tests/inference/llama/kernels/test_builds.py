@@ -5,6 +5,7 @@ import shutil
 import struct
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -17,6 +18,7 @@ from meshd.inference.llama_engine.kernels import build, choice, native
 from meshd.inference.llama_engine.library import used_features
 from meshd.inference.worker.decoding import noise
 from meshd.install import compiler
+from tests.devices.supplies.cache import cached, run
 
 pytestmark = pytest.mark.gguf
 
@@ -28,6 +30,17 @@ TRIALS = [(suite, rows) for suite in native.Suite for rows in range(1, 71)]
 def defined(scalar):
     """The fingerprints of `TRIALS`."""
     return [scalar.fingerprint(suite, rows, 1) for suite, rows in TRIALS]
+
+
+def built(compile_to, *recipe):
+    """Return the file that ``compile_to(path)`` writes. It is cached until ``recipe``, a source or a command line changes."""
+
+    @cached
+    def kernel_build(folder, *_):
+        compile_to(folder / "kernels")
+
+    files = Path(__file__), Path(build.__file__), *sorted(Path(__file__).parent.glob("*.[ch]"))
+    return kernel_build(*recipe, build.source_mark(), *map(Path.read_bytes, files)) / "kernels"
 
 
 def printed(*command):
@@ -60,16 +73,16 @@ def test_the_compiled_scan_of_the_noise_finds_the_defined_ids(builds, size):
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("qemu-aarch64"), reason="needs qemu-aarch64 (Debian: qemu-user)")
 @pytest.mark.parametrize(("kernels", "processor"), [("neon", "cortex-a72"), ("neon-dot", "cortex-a76")])
-def test_a_raspberry_pi_gives_the_defined_bits(defined, tmp_path, kernels, processor):
-    build.compile_c(build.Target(kernels, "linux"), PROGRAM, tmp_path / "program", program=True)
-    assert printed("qemu-aarch64", "-cpu", processor, tmp_path / "program") == defined
+def test_a_raspberry_pi_gives_the_defined_bits(defined, kernels, processor):
+    program = built(partial(build.compile_c, build.Target(kernels, "linux"), PROGRAM, program=True), kernels)
+    assert printed("qemu-aarch64", "-cpu", processor, program) == defined
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "processor", "feature"), [("avx2-vnni", "x86_64_v3", "AVX2"), ("avx512-vnni", "x86_64_v4", "AVX512")]
 )
-def test_vnni_gives_the_defined_bits(builds, defined, tmp_path, monkeypatch, *, name, processor, feature):
+def test_vnni_gives_the_defined_bits(builds, defined, monkeypatch, *, name, processor, feature):
     """No emulator has these instructions, so a processor without them gets stand-ins."""
     kernels = next((each for each in builds if each.name == name), None)
     if feature not in used_features():
@@ -78,8 +91,8 @@ def test_vnni_gives_the_defined_bits(builds, defined, tmp_path, monkeypatch, *, 
         monkeypatch.setitem(build.PROCESSORS, name, ("x86_64", processor))
         monkeypatch.setattr(build, "EXACT", (*build.EXACT, "-include", Path(__file__).with_name("vnni_stand_ins.h")))
         monkeypatch.setattr(build, "WARNINGS", ())
-        build.compile_c(build.Target(name, sys.platform), PROGRAM[1:], tmp_path / "kernels")
-        kernels = native.Kernels(name, tmp_path / "kernels")
+        target = build.Target(name, sys.platform)
+        kernels = native.Kernels(name, built(partial(build.compile_c, target, PROGRAM[1:]), target))
     assert [kernels.fingerprint(suite, rows, 1 + rows % 4) for suite, rows in TRIALS] == defined
 
 
@@ -95,11 +108,12 @@ def test_a_processor_gets_the_best_build_that_it_can_run(monkeypatch, features, 
 
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("gcc") or platform.machine() != "x86_64", reason="needs gcc on x86")
-def test_the_sanitisers_find_nothing_and_another_compiler_gives_the_same_bits(defined, tmp_path):
+def test_the_sanitisers_find_nothing_and_another_compiler_gives_the_same_bits(defined):
     checks = ["-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-Wall", "-Wextra", "-Wno-psabi"]
-    command = ["gcc", "-Og", "-march=native", *build.EXACT, *checks, *PROGRAM, "-lm", "-o", tmp_path / "program"]
-    subprocess.run(command, check=True)
-    assert printed("env", "ASAN_OPTIONS=detect_leaks=0", tmp_path / "program") == defined
+    command = ["gcc", "-Og", "-march=native", *build.EXACT, *checks, *PROGRAM, "-lm", "-o"]
+    version_and_cpu = run("gcc", "--version"), run("gcc", "-march=native", "-Q", "--help=target")
+    program = built(partial(run, *command), *version_and_cpu)
+    assert printed("env", "ASAN_OPTIONS=detect_leaks=0", program) == defined
 
 
 @pytest.mark.slow
