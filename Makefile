@@ -7,7 +7,7 @@ SOAK_MINUTES ?= 60
 JOBS ?= 3
 SLOW := (daemon or netns or browser or model or torch or slow)
 # Of ten thousand modules only those that are used are compiled, by an import after the installation.
-PIP_INSTALL = $(BIN)/python -m pip install -qq --disable-pip-version-check --no-compile -c constraints.txt $(PIP_FLAGS)
+PIP_INSTALL = $(BIN)/python -m pip install -qq --disable-pip-version-check --no-compile -c constraints.txt
 BUILD_KERNELS = $(BIN)/python -m meshd.install.kernels --install
 PREBUILT_LLAMA := test .venv/gguf -nt .venv/base || .ci/gguf --ready
 # Hundreds of processes are started; each would compile everything anew.
