@@ -2,7 +2,7 @@
 
 Every entry node tries the nodes with a projector in the same order, so a later turn finds its cached embeddings
 whichever entry node receives it. If a node fails, hangs or is busy, the next is tried. If none is left, the request
-waits for nodes that may be in a brief network outage. This module implements `inference.images.Vision`.
+waits for nodes that are reloading or may be in a brief network outage. This module implements `inference.images.Vision`.
 
 It raises CallerError for an unreadable image, UnsupportedParameter if no node can run the projector, Busy if the nodes
 are overloaded, and StageUnavailable if no node with the first layer responds.
@@ -36,13 +36,14 @@ from meshd.errors import (
 from meshd.eventlog import EventLog
 from meshd.fair_queue import FairQueue
 from meshd.inference.images import MAX_IMAGE_BYTES, Picture
+from meshd.inference.load_progress import LoadWatch
 from meshd.inference.served import ServedModel
 from meshd.inference.text import messages as wire
 from meshd.inference.text.child import ResourceLimitExceeded, TextChild
 from meshd.links.interface import Links, Message, Stream
 from meshd.models.sizes.projector import PROCESS_BYTES, image_cache_bytes
 from meshd.models.storage.store import LocalModel
-from meshd.reconnect import RECONNECT_DELAY_S, ReconnectDeadline
+from meshd.reconnect import GRACE_S, RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.system import device
 from meshd.vocabulary import DEFAULT_SESSIONS, MB, LayerRange, NodeId
 
@@ -58,6 +59,8 @@ MAX_JOBS: Final = 2 * DEFAULT_SESSIONS
 _TRANSFER_TIMEOUT_S: Final = 60.0 + MAX_IMAGE_BYTES / (256 << 10)
 # Expired images are removed from the cache at this interval.
 _EXPIRY_INTERVAL_S: Final = 60.0
+_LOAD_STALL_S: Final = 60.0  # An image waits this long for a load of the first layer that makes no progress.
+_FIRST_LAYER: Final = LayerRange(0, 1)
 
 _T = TypeVar("_T")
 
@@ -116,6 +119,7 @@ class VisionService:
 
     async def describe(self, tenant: str, data: bytes) -> Picture:
         sha256 = await trio.to_thread.run_sync(_sha256, data)
+        await self._await_first_layer()
         offered = encoders(self._roster.directory, self._local.spec.digest, sha256)
         look = Look(next(iter(offered.values()), ""), tenant, sha256)
         return Picture(look.projector, tenant, sha256, data, (await self._ask_room(look, data)).layout)
@@ -131,17 +135,34 @@ class VisionService:
             return known
         failures: dict[NodeId, MeshdError] = {}
         reconnect = ReconnectDeadline()
+        adverts_fresh_at = trio.current_time() + GRACE_S
         while (known := await self._ask_each(look, data, failures)) is None:
             lost = [peer for peer in self._roster.directory.peers if isinstance(failures.get(peer.node_id), LinkLost)]
             for member in lost:
                 reconnect.lost(member.node_id, trio.current_time())
-            if not reconnect.renew(lost, trio.current_time()):
+            has_unloaded = any(error.code == NotReady.code for error in failures.values())
+            may_be_stale = has_unloaded and trio.current_time() < adverts_fresh_at
+            if not (reconnect.renew(lost, trio.current_time()) or may_be_stale):
                 raise self._refusal(failures)
             await trio.sleep(RECONNECT_DELAY_S)
         return known
 
+    async def _await_first_layer(self) -> None:
+        """Wait while the first layer is in no node's memory but is expected back. A spare does not encode images."""
+        digest, watch, reconnect = self._local.spec.digest, LoadWatch(), ReconnectDeadline()
+        until = trio.current_time() + GRACE_S
+        while not (directory := self._roster.directory).replicas(_FIRST_LAYER, digest):
+            now = trio.current_time()
+            if watch.has_advanced((node, load) for node, load in directory.loads(digest).items() if 0 in load.layers):
+                until = now + _LOAD_STALL_S
+            absent = (peer for peer in directory.peers if peer.advert.offer.projector)
+            if not reconnect.renew(absent, now) and now >= until:
+                return
+            await trio.sleep(RECONNECT_DELAY_S)
+
     async def _ask_each(self, look: Look, data: bytes, failures: dict[NodeId, MeshdError]) -> CachedImage | None:
         """Try each node in turn and return the first result. Errors are recorded in ``failures``."""
+        await self._await_first_layer()
         for node, projector in encoders(self._roster.directory, self._local.spec.digest, look.sha256).items():
             if projector != look.projector:
                 continue
@@ -163,7 +184,7 @@ class VisionService:
         if Busy.code in codes:
             return Busy(why)
         why = why or self._served.no_projector or "none of them has the model's projector"
-        return StageUnavailable([LayerRange(0, 1)], why=f"the nodes with the first layer encode images ({why})")
+        return StageUnavailable([_FIRST_LAYER], why=f"the nodes with the first layer encode images ({why})")
 
     async def _ask(self, node: NodeId, look: Look, data: bytes) -> CachedImage:
         """Ask a peer for an image's layout or embeddings.
@@ -344,7 +365,7 @@ def encoders(directory: Directory, digest: str, sha256: str) -> dict[NodeId, str
     The nodes are in the order in which to try them for this image. Faster devices come first, and images are spread
     over devices of similar speed by rendezvous hashing.
     """
-    members = [each for each in directory.replicas(LayerRange(0, 1), digest) if each.advert.offer.projector]
+    members = [each for each in directory.replicas(_FIRST_LAYER, digest) if each.advert.offer.projector]
     fastest = min((each.advert.capability.layer_ms_64 for each in members), default=0.0) or math.inf
     members.sort(
         key=lambda each: (

@@ -1,6 +1,6 @@
 """An entry and the nodes that encode for it, over links in memory and on a clock that jumps."""
 
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -16,7 +16,7 @@ from meshd.inference.images import PictureLayout, PictureSpan
 from meshd.inference.served import ServedModel
 from meshd.inference.text import messages as wire
 from meshd.models.storage.store import LocalModel
-from meshd.vocabulary import MB, Health, LayerRange
+from meshd.vocabulary import MB, Health, LayerRange, Loading
 from tests.api.rig import SPEC, member
 from tests.chain.room import node_id, run
 from tests.fakes.links import FakeNet
@@ -92,6 +92,22 @@ def test_the_next_node_takes_over_from_one_that_is_lost_while_it_encodes(fault):
             with trio.fail_after(10 + SILENCE_TIMEOUT_S + 1 + ENCODE_S):
                 assert await room.entry.rows(room.picture) == ROWS
             assert room.nodes[1].encoded == 1
+
+    run(test)
+
+
+@pytest.mark.parametrize(("load_s", "is_answered"), [(40, True), (500, False)])
+def test_an_image_waits_for_a_reload_of_the_first_layer_until_that_stalls(load_s, is_answered):
+    async def test():
+        async with two_encoders() as room:
+            whole, began = room.entry._roster.directory, trio.current_time()
+            loading = member(room.ids[0], "loading", None, loading=Loading(LayerRange(0, 30), "loading", 0.5))
+            reloading = Directory(whole.self_id).replace([loading])
+            room.entry._roster = FakeRoster(
+                whole.self_id, lambda: whole if trio.current_time() > began + load_s else reloading
+            )
+            with nullcontext() if is_answered else pytest.raises(StageUnavailable):
+                assert await room.entry.rows(await room.entry.describe("tenant", b"dog")) == ROWS
 
     run(test)
 
