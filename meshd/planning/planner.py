@@ -12,7 +12,7 @@ carries out the node's own part. A room with one model follows the same steps, b
 4. Models get replicas up to the target, and may evict the surplus replicas of lower-priority models to do so.
 5. Devices that still hold nothing get extra replicas. Leftover memory on other devices becomes KV cache.
 6. The default model outranks models that are in no greater demand. It evicts their surplus replicas to gain a replica
-   or a longer context.
+   or a longer context. For a longer context, it also takes free memory beside them.
 
 `assign` partitions the layers in every step, but ranges that are already on disk are kept unless a new partition is
 better by the margin. A shard is never evicted during its time slice (``pinned_by_turn``). A model that needs its memory
@@ -55,7 +55,10 @@ def plan(layout: Layout, settings: ElectionSettings) -> Layout:
             layout = _recut(layout, model, {*layout.movable(model), *(layout.parts - before.parts)}, settings)
     covered = [model for model in wanted if model.replicas(layout.parts)]
     goal = _strengthen(_replicate(layout, covered, settings), covered, settings)
-    return _extend_default_context(goal, layout, covered, settings)
+    default = next((model for model in covered if model.position == 0), None)
+    if default is None:
+        return goal
+    return _add_default_shards(_extend_default_context(goal, layout, default, settings), default, settings)
 
 
 def layout_if_requested(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout | None:
@@ -225,32 +228,31 @@ def _strengthen(layout: Layout, covered: Collection[PlannedModel], settings: Ele
     for model in layout.models:
         if (footprint := model.footprint) is not None:
             nodes = {node for node, digest in chosen.items() if digest == model.digest}
-            devices = _devices(layout, model, footprint, nodes, settings)
-            sizes = Sizes(footprint.spec, footprint.stride)
-            back = {
-                each.node_id: Decision(layers, "resume")
-                for each in devices
-                if each.node_id in nodes & model.resuming
-                and (layers := model.stored.get(each.node_id))
-                and fits(sizes, each, layers, settings)
-            }
-            layout = _adding(layout, model, footprint, back)
+            layout = _resumed(layout, model, footprint, nodes & model.resuming, settings)
             devices = _devices(layout, model, footprint, nodes, settings)
             decisions = assign(footprint.spec, devices, replace(settings, stride=footprint.stride))
             layout = _adding(layout, model, footprint, decisions)
     return layout
 
 
-def _extend_default_context(
-    goal: Layout, before: Layout, covered: Iterable[PlannedModel], settings: ElectionSettings
+def _resumed(
+    layout: Layout, model: PlannedModel, footprint: Footprint, nodes: Collection[NodeId], settings: ElectionSettings
 ) -> Layout:
+    """Return the layout in which ``nodes`` hold their former layers of the model, where those still fit."""
+    sizes = Sizes(footprint.spec, footprint.stride)
+    back = {
+        each.node_id: Decision(layers, "resume")
+        for each in _devices(layout, model, footprint, nodes, settings)
+        if each.node_id in nodes and (layers := model.stored.get(each.node_id)) and fits(sizes, each, layers, settings)
+    }
+    return _adding(layout, model, footprint, back)
+
+
+def _extend_default_context(goal: Layout, before: Layout, default: PlannedModel, settings: ElectionSettings) -> Layout:
     """Lengthen the default model's context by evicting other models' surplus replicas from its nodes.
 
     Nothing is evicted unless the gain exceeds `settings.margin`.
     """
-    default = next((model for model in covered if model.position == 0), None)
-    if default is None:
-        return goal
     nodes = {part.node for part in goal.parts if part.digest == default.digest}
     others = [other for other in _others(goal, default) if _should_yield(other, default)]
     surplus = [
@@ -260,6 +262,22 @@ def _extend_default_context(
     # so dropping them costs nothing.
     leaving = [part for part in surplus if not (part.pinned_by_turn and part in before.parts)]
     return _longer(goal.changed(without=leaving), goal, default, settings) if leaving else goal
+
+
+def _add_default_shards(goal: Layout, default: PlannedModel, settings: ElectionSettings) -> Layout:
+    """Give nodes that hold only other models their former shard of the default model, if that lengthens its context.
+
+    Otherwise a device that restarts would not take back a shard that a smaller device holds too. Older releases lack this
+    step. It comes last and evicts nothing, so they agree on the rest of the plan.
+    """
+    if (footprint := default.footprint) is None:
+        return goal
+    nodes = (default.nodes & default.stored.keys()) - {
+        part.node for part in goal.parts if part.digest == default.digest
+    }
+    for node in sorted(nodes):
+        goal = _longer(_resumed(goal, default, footprint, {node}, settings), goal, default, settings)
+    return goal
 
 
 def _should_yield(other: PlannedModel, model: PlannedModel) -> bool:

@@ -230,6 +230,20 @@ def ranges(layout):
     return {part.node: (part.layers.start, part.layers.end) for part in layout.parts}
 
 
+@pytest.mark.parametrize(("other_mb", "is_taken"), [(200, True), (300, False)])
+def test_a_device_with_another_model_takes_back_its_shard_only_for_a_longer_context(other_mb, is_taken):
+    chat, first = spec(), LayerRange(0, 15)
+    devices = {node: RoomDevice(node, mb, 1.0) for node, mb in (("a", 280), ("b", other_mb), ("c", 300))}
+    default = PlannedModel("chat", 30, frozenset("abc"), Footprint(chat), devices=devices, stored={"a": first})
+    small = model(2, nodes="a", devices=devices, position=1)
+    shards = (("b", first), ("c", LayerRange(15, 30)))
+    parts = [ModelPart(node, "chat", layers, chat.weight_bytes(layers), serving=True) for node, layers in shards]
+    layout = room([each.budget(S) // MB for each in devices.values()], [default, small], whole("a", 2), *parts)
+    goal = plan(layout, S)
+    assert [(part.node, part.layers) for part in goal.parts - layout.parts] == [("a", first)] * is_taken
+    assert plan(goal, S) == goal
+
+
 def test_the_ranges_that_disks_hold_win_unless_one_no_longer_fits():
     stored = {"a": LayerRange(20, 30), "b": LayerRange(0, 7), "c": LayerRange(7, 20)}
     assert ranges(plan(room([14] * 3, [model(30, stored=stored)]), S)) == {"a": (20, 30), "b": (0, 7), "c": (7, 20)}
