@@ -272,10 +272,8 @@ def _add_default_shards(goal: Layout, default: PlannedModel, settings: ElectionS
     """
     if (footprint := default.footprint) is None:
         return goal
-    nodes = (default.nodes & default.stored.keys()) - {
-        part.node for part in goal.parts if part.digest == default.digest
-    }
-    for node in sorted(nodes):
+    holders = {part.node for part in goal.parts if part.digest == default.digest}
+    for node in sorted((default.nodes - holders) & default.stored.keys()):
         goal = _longer(_resumed(goal, default, footprint, {node}, settings), goal, default, settings)
     return goal
 
