@@ -60,3 +60,10 @@ def test_seeds_that_once_failed(seed: int) -> None:
     """1: state left by a computation under way; 3: a log read that spun; 23, 24: a Need that was lost."""
     run_schedule(seed, FAULTS, calm=True)
     run_schedule(seed, FAULTS, calm=False)
+
+
+@pytest.mark.slow
+def test_a_lost_step_is_resent_if_its_hedge_hangs() -> None:
+    tally = run_schedule(166114924, FAULTS, calm=True, warm=True)
+    assert tally.answered > 0
+    assert tally.failed == 0

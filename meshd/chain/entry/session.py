@@ -765,7 +765,19 @@ class Session:
             return []  # The stage is waiting for missing inputs, and will request them again by itself.
         if phase in (Phase.UNSEEN, Phase.NEEDING):
             return self._bridge(self._rerouter.blame(before, hop), now)
-        return self._hedge({hop.node_id}, "slow", now)
+        return self._hedge({hop.node_id}, "slow", now) or self._resend_earlier(now)
+
+    def _resend_earlier(self, now: float) -> list[Effect]:
+        """Resend an earlier attempt whose step was lost, once its hedge has been stalled for half of the available time.
+
+        Doing so sooner would interrupt a hedge that is only slow.
+        """
+        if now - self._clock.computed_at < self._clock.remaining_s(now):
+            return []
+        for attempt in self._attempts.live[:-1]:
+            if (hop := attempt.stalled_hop()[0]) and attempt.phase(hop) is Phase.UNSEEN:
+                return self._resend(now, attempt)
+        return []
 
     def _bridge(self, blamed: Sequence[Hop], now: float) -> list[Effect]:
         """Handle input data that never reached a stage.
@@ -784,9 +796,9 @@ class Session:
             return self._ask_again(lookup, self.route, self._current.swaps, lookup.unanswered, now)
         return self._resend(now)
 
-    def _resend(self, now: float) -> list[Effect]:
-        """Re-send a lost step over the same route as a new attempt."""
-        old = self._current
+    def _resend(self, now: float, attempt: Attempt | None = None) -> list[Effect]:
+        """Re-send the lost step of an attempt, by default the current one, over the same route as a new attempt."""
+        old = attempt or self._current
         old.dead = True
         self._steps.guided.clear()
         return self._begin(old.route, old.swaps, now, replayed=old.replayed)
