@@ -4,6 +4,7 @@ import time
 from pathlib import Path
 
 from meshd.planning.settings import ElectionSettings
+from meshd.vocabulary import LayerRange
 from tests.household.models import CHAT
 
 # A wait fails after this long without progress. It is longer than any of meshd's own timeouts.
@@ -85,11 +86,23 @@ def displaced_spares(home):
     return ""
 
 
-def lost_context(device, before):
+def lost_context(home, before):
     """The planner accepts a layout whose context is shorter by its margin."""
+    device = home.devices[0]
     context = context_of(device) or 0
-    is_lost = context * (1 + ElectionSettings().margin) < before
-    return f"{device.name} advertises a context of {context} instead of {before}" if is_lost else ""
+    if context * (1 + ElectionSettings().margin) >= before:
+        return ""
+    causes = [f"{each.name} keeps unused layers in memory" for each in home.devices if _has_narrowed(each)]
+    return "; ".join((f"{device.name} advertises a context of {context} instead of {before}", *causes))
+
+
+def _has_narrowed(device):
+    """Return whether a node's last move only gave up a part of its range, which frees no memory."""
+    moves = [event for event in device.node.events() if event["ev"] == "stage" and "beside" in event]
+    if len(moves) < 2 or not moves[-1]["beside"]:
+        return False
+    before, now = (LayerRange(*move["layers"]) for move in moves[-2:])
+    return before != now and before.covers(now)
 
 
 def busy(home):

@@ -22,6 +22,7 @@ KNOWN_FAILURES = (
     KnownFailure(_PAGED, r"recomputation: a replica"),
     KnownFailure(_SPILLING, r"recomputation: a spare"),
     KnownFailure(_SPILLING, r"lost response: .*the nodes that are left", after=("kill", "power cut", "restart")),
+    KnownFailure(_SPILLING, r"healing: .* keeps unused layers", after=("kill", "power cut")),
     KnownFailure(_ALLOWANCE, r"no spare: .* only other models"),
     KnownFailure(_BOUNDED, r"OOM kill", after=("memory hog",)),
     KnownFailure(_BOUNDED, r"doctor: .* OOM kill"),

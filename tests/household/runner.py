@@ -215,7 +215,7 @@ class Runner:
         self._require("healing", partial(checks.unhealed, self._home))
         self._require("release", partial(checks.busy, self._home))
         if self._models == {CHAT}:
-            self._expect("healing", partial(checks.lost_context, self._ours[0], self._context))
+            self._expect("healing", partial(checks.lost_context, self._home, self._context))
         if displaced := checks.displaced_spares(self._home):
             self._report(Violation("no spare", displaced))
         self._context = min(until(partial(checks.context_of, each), "a context") for each in self._ours)

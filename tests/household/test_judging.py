@@ -74,3 +74,9 @@ def test_a_traceback_is_found_between_events():
 def test_a_known_failure_excuses_only_its_own_circumstances():
     assert known_failure(Violation("OOM kill", "1 on d0"), ["memory hog"])
     assert not known_failure(Violation("OOM kill", "1 on d0"), ["key rotation"])
+
+
+def test_a_lost_context_is_known_only_beside_unused_layers():
+    lost = "d0 advertises a context of 1030 instead of 2048"
+    assert known_failure(Violation("healing", f"{lost}; d1 keeps unused layers in memory"), ["power cut"])
+    assert not known_failure(Violation("healing", lost), ["power cut"])
