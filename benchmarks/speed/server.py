@@ -225,7 +225,7 @@ def _go_template(server):
 
 
 def _speed(ask, number, **sampling):
-    return _writing(ask(_story(TOPICS[number % len(TOPICS)]), STREAM_TOKENS, **sampling))
+    return decode_speed(ask(_story(TOPICS[number % len(TOPICS)]), STREAM_TOKENS, **sampling))
 
 
 def _prompt_speed(ask, number):
@@ -248,15 +248,15 @@ SPEEDS = {
 
 
 def _speed_after_notes(ask, number):
-    return _writing(ask(_notes(0, 7000, TOPICS[number % len(TOPICS)]), 24))
+    return decode_speed(ask(_notes(0, 7000, TOPICS[number % len(TOPICS)]), 24))
 
 
 def _answer_speed(questions, ask, number):
-    return _writing(ask([{"role": "user", "content": questions[number % len(questions)]}], 96))
+    return decode_speed(ask([{"role": "user", "content": questions[number % len(questions)]}], 96))
 
 
-def _writing(answer):
-    """Tokens a second after the first. A chunk may hold several."""
+def decode_speed(answer):
+    """Return the tokens per second after the first token. A chunk may hold several."""
     return (answer.usage["completion_tokens"] - 1) / (answer.times[-1] - answer.times[0])
 
 

@@ -1,0 +1,72 @@
+"""What the check of tool calls costs a response that calls no tool, against a release that has no such check.
+
+A real coding agent's tools are recorded as in ``agents`` (root, npm). One node of each version, with the defaults, gets those
+tools and questions that the model answers in prose. The nodes take turns, and must give the same text.
+
+    TOOL_TEXT_MODEL   a GGUF file whose context holds the tools. Default: Granite 3.1 1B-A400M in Q8_0
+    TOOL_TEXT_AGENT   opencode
+    TOOL_TEXT_ROUNDS  10
+"""
+
+import os
+import statistics
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
+
+from benchmarks import Recorder, ratio_fields
+from benchmarks.rigs.llama_server import wait_for
+from benchmarks.rigs.versions import CURRENT, in_turns, release
+from benchmarks.speed.agents import as_chat, recorded
+from benchmarks.speed.server import PROSE, chat, decode_speed
+from meshd.cli.local_room import LocalRoom
+from tests.devices.supplies.trained_models import granite
+from tests.released.checkout import SEVENTH_RELEASE, code_from
+
+AGENT = os.environ.get("TOOL_TEXT_AGENT", "opencode")
+ROUNDS = int(os.environ.get("TOOL_TEXT_ROUNDS", "10"))
+TOKENS = 64
+TEMPERATURES = (0.0, 0.7)
+
+
+@contextmanager
+def node_of(version, file):
+    """Yield the URL of a ready node."""
+    model = version.pulled(file)
+    with LocalRoom(model.name, store=model.path.parent) as room:
+        with code_from(version.code):
+            node = room.add("n1")
+        yield wait_for(node.url, "/readyz")
+
+
+def measure(urls, tools, temperature):
+    """Return a row's fields. ``urls`` has this checkout's node, and then the release's."""
+    speeds = {url: [] for url in urls}
+    for number in range(ROUNDS):
+        messages = [{"role": "user", "content": f"Answer without a tool. {PROSE[number % len(PROSE)]}"}]
+        texts = set()
+        for url in in_turns(urls, number):
+            response = chat(url, messages, TOKENS, tools=tools, temperature=temperature)
+            speeds[url].append(decode_speed(response))
+            texts.add(response.text)
+        if len(texts) > 1:
+            raise RuntimeError(f"the versions gave different responses: {texts}")
+    ours, theirs = speeds.values()
+    return {
+        **ratio_fields([new / old for new, old in zip(ours, theirs, strict=True)]),
+        "tokens_per_s": statistics.median(ours),
+        "prompt_tokens": response.usage["prompt_tokens"],
+    }
+
+
+def run():
+    if os.geteuid() != 0:
+        print("skipped: the agent runs in a network namespace, which needs root")
+        return
+    with tempfile.TemporaryDirectory() as scratch:
+        tools = as_chat(recorded(AGENT, Path(os.environ.get("AGENTS_RECORDED", scratch)))[0])["tools"]
+    file = Path(os.environ.get("TOOL_TEXT_MODEL") or granite())
+    with node_of(CURRENT, file) as ours, node_of(release(SEVENTH_RELEASE), file) as theirs:
+        for temperature in TEMPERATURES:
+            fields = measure((ours, theirs), tools, temperature)
+            Recorder("tool_text").row(agent=AGENT, tools=len(tools), temperature=temperature, **fields)
