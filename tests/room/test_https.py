@@ -73,6 +73,19 @@ def browser_that_trusts(authority, home, monkeypatch, *flags):
         yield browser
 
 
+def navigation_error(page, url):
+    """Open a page, and return Chromium's error or "".
+
+    Chromium cancels its requests when an interface gets an address, as a new namespace's does after a second or two.
+    """
+
+    def settled():
+        error = page.send("Page.navigate", {"url": url}).get("errorText", "")
+        return error != "net::ERR_NETWORK_CHANGED" and [error]
+
+    return until(settled, "the network stops changing")[0]
+
+
 @pytest.fixture(scope="module")
 def home():
     """desk and mini with the whole model each, and a phone."""
@@ -177,7 +190,7 @@ def test_a_thief_with_the_mesh_key_cannot_pose_as_a_public_site(tmp_path, monkey
         for number, name in enumerate((*allowed, *refused)):
             forged.append(CertificatePair.load(*write_pair(tmp_path / str(number), name.strip("[]"))).served)
             posed = url.replace("http://127.0.0.1", f"https://{name}") + "/dashboard/icon.svg"
-            objection = page.send("Page.navigate", {"url": posed}).get("errorText", "")
+            objection = navigation_error(page, posed)
             curl = (
                 "curl",
                 "-s",
