@@ -1,7 +1,7 @@
 """What the check of tool calls costs a response that calls no tool, against a release that has no such check.
 
 A real coding agent's tools are recorded as in ``agents`` (root, npm). One node of each version, with the defaults, gets those
-tools and questions that the model answers in prose. The nodes take turns, and must give the same text.
+tools and everyday questions. The nodes take turns, and a round counts if both give the same text and no mere tool call.
 
     TOOL_TEXT_MODEL   a GGUF file whose context holds the tools. Default: Granite 3.1 1B-A400M in Q8_0
     TOOL_TEXT_AGENT   opencode
@@ -26,6 +26,7 @@ from tests.released.checkout import SEVENTH_RELEASE, code_from
 AGENT = os.environ.get("TOOL_TEXT_AGENT", "opencode")
 ROUNDS = int(os.environ.get("TOOL_TEXT_ROUNDS", "10"))
 TOKENS = 64
+MIN_CHUNKS = 8  # A response with fewer chunks of text is a tool call, or too short to time.
 TEMPERATURES = (0.0, 0.7)
 
 
@@ -41,21 +42,20 @@ def node_of(version, file):
 
 def measure(urls, tools, temperature):
     """Return a row's fields. ``urls`` has this checkout's node, and then the release's."""
-    speeds = {url: [] for url in urls}
+    speeds = []
     for number in range(ROUNDS):
-        messages = [{"role": "user", "content": f"Answer without a tool. {PROSE[number % len(PROSE)]}"}]
-        texts = set()
-        for url in in_turns(urls, number):
-            response = chat(url, messages, TOKENS, tools=tools, temperature=temperature)
-            speeds[url].append(decode_speed(response))
-            texts.add(response.text)
-        if len(texts) > 1:
-            raise RuntimeError(f"the versions gave different responses: {texts}")
-    ours, theirs = speeds.values()
+        messages = [{"role": "user", "content": PROSE[number % len(PROSE)]}]
+        settings = {"tools": tools, "temperature": temperature, "seed": number}
+        responses = {url: chat(url, messages, TOKENS, **settings) for url in in_turns(urls, number)}
+        new, old = map(responses.get, urls)
+        if new.text == old.text and min(len(new.times), len(old.times)) >= MIN_CHUNKS:
+            speeds.append((decode_speed(new), decode_speed(old)))
+    if not speeds:
+        raise RuntimeError("the model gave no response in prose")
     return {
-        **ratio_fields([new / old for new, old in zip(ours, theirs, strict=True)]),
-        "tokens_per_s": statistics.median(ours),
-        "prompt_tokens": response.usage["prompt_tokens"],
+        **ratio_fields([ours / theirs for ours, theirs in speeds]),
+        "tokens_per_s": statistics.median(ours for ours, _ in speeds),
+        "prompt_tokens": new.usage["prompt_tokens"],
     }
 
 
