@@ -1,7 +1,5 @@
 """A room guesses with the model's own head, which the last stages get from a neighbour."""
 
-from functools import partial
-
 import numpy as np
 import pytest
 
@@ -26,47 +24,28 @@ def store_of(folder, architecture):
     return pulled(tiny_gguf(folder / "tiny.gguf", architecture, **how))
 
 
-def assert_head_drafts(ask, tokens):
-    """Ask until most drafts come from the head, and some are accepted. Every response must have these tokens.
-
-    A node chooses the source of drafts by measured times, so on a busy machine prompt lookup may win a request.
-    """
-
-    def uses_head():
-        response = ask()
-        assert response.tokens == tokens
-        return response.final["drafts"]["source"] == "head" and response.final["drafts"]["accepted"] > 0
-
-    until(uses_head, "the head's drafts are used", 3 * PATIENCE_S)
-
-
 @pytest.mark.parametrize("architecture", ["qwen35", pytest.param("glm4moe", marks=pytest.mark.soak)])
 def test_the_tokens_are_those_without_guesses_whole_in_stages_and_across_a_kill(tmp_path, architecture):
     with LocalRoom("tiny", store=store_of(tmp_path, architecture), common=FLAGS) as room:
         for name, layers in (("whole", "0..8"), ("first", "0..4"), ("last", "4..8")):
             room.add(name, "--layers", layers)
             room.store = None
-
-        def start_all():
-            room.start("last")
-            room.wait(nodes=3, replicas=2, timeout_s=PATIENCE_S)
-            serving(room, "first", (0, 4, 2), (4, 8, 2))
-
-        def across_a_kill():
-            start_all()
-            how = {"route": ["first", "last"], "strike": lambda _names: room.kill("last"), "after": 20}
-            killed = streamed(client, **ASK, max_tokens=400, **how)
-            assert killed.final["recoveries"]
-            return killed
-
-        start_all()
+        room.wait(nodes=3, replicas=2, timeout_s=PATIENCE_S)
+        serving(room, "first", (0, 4, 2), (4, 8, 2))
         with room.client("first") as client:
             plain = streamed(client, **ASK, max_tokens=400, drafts=False)
-            assert plain.final["drafts"]["source"] == "none"
-            for route in (["whole"], ["first", "last"]):
-                assert_head_drafts(partial(streamed, client, **ASK, max_tokens=60, route=route), plain.tokens[:60])
-            assert_head_drafts(across_a_kill, plain.tokens)
+            whole = streamed(client, **ASK, max_tokens=60, route=["whole"])
+            stages = streamed(client, **ASK, max_tokens=60, route=["first", "last"])
+            how = {"route": ["first", "last"], "strike": lambda _names: room.kill("last"), "after": 20}
+            killed = streamed(client, **ASK, max_tokens=400, **how)
         assert not list(room.nodes["first"].home.rglob(DRAFT_HEAD.file))
+    assert whole.tokens == stages.tokens == plain.tokens[:60]
+    assert killed.tokens == plain.tokens
+    assert killed.final["recoveries"]
+    assert plain.final["drafts"]["source"] == "none"
+    for seen in (whole, stages, killed):
+        assert seen.final["drafts"]["source"] == "head"
+        assert seen.final["drafts"]["accepted"] > 0
 
 
 @pytest.mark.soak
