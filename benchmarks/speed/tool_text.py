@@ -1,7 +1,7 @@
 """What the check of tool calls costs a response that calls no tool, against a release that has no such check.
 
 A real coding agent's tools are recorded as in ``agents`` (root, npm). One node of each version, with the defaults, gets those
-tools and everyday questions. The nodes take turns, and a round counts if both give the same text and no mere tool call.
+tools and everyday questions. The nodes take turns, and must give the same text. A mere tool call is not timed.
 
     TOOL_TEXT_MODEL   a GGUF file whose context holds the tools. Default: Granite 3.1 1B-A400M in Q8_0
     TOOL_TEXT_AGENT   opencode
@@ -48,8 +48,11 @@ def measure(urls, tools, temperature):
         settings = {"tools": tools, "temperature": temperature, "seed": number}
         responses = {url: chat(url, messages, TOKENS, **settings) for url in in_turns(urls, number)}
         new, old = map(responses.get, urls)
-        if new.text == old.text and min(len(new.times), len(old.times)) >= MIN_CHUNKS:
-            speeds.append((decode_speed(new), decode_speed(old)))
+        if min(len(new.times), len(old.times)) < MIN_CHUNKS:
+            continue
+        if new.text != old.text:
+            raise RuntimeError(f"the versions gave different responses: {new.text!r} and {old.text!r}")
+        speeds.append((decode_speed(new), decode_speed(old)))
     if not speeds:
         raise RuntimeError("the model gave no response in prose")
     return {
