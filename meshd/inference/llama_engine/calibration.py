@@ -140,7 +140,7 @@ def _measure_long_prefill_ms(stage: LlamaStage, rows: Array, block_ms: float) ->
     """
     layers = stage.layers
     prompt_len = _BULK_ROWS + 2 * PASS_ROWS
-    has_space = stage.memory.segments.first.kv.pool.cells >= 2 * prompt_len
+    has_space = all(pool.cells >= 2 * prompt_len for pool in stage.memory.segments.pools())
     if not (stage.gpus and stage.gpus.uploads_weights and has_space) or block_ms * len(layers) > _SLOW_BLOCK_MS:
         return block_ms
     item = Item(stage.state(layers), 0, _BULK_ROWS, 0, prompt_len, rows[np.arange(_BULK_ROWS) % len(rows)])
@@ -189,6 +189,8 @@ def _fallbacks(stage: LlamaStage) -> list[str]:
     warnings = []
     if stage.answer_rows == 1:
         warnings.append("llama.cpp rounds differently in batches: responses are decoded one row at a time")
+    if stage.plan.may_page and stage.blocks is None:
+        warnings.append("this model's KV cache cannot be paged, so responses pause while it grows or is compacted")
     if stage.plan.window and not stage.windows(stage.layers):
         warnings.append(
             "this model's sliding windows keep all tokens here, so the context is shorter than `meshd plan` says"

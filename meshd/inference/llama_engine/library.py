@@ -12,7 +12,6 @@ import ctypes
 import functools
 import os
 import re
-import struct
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from functools import partial
@@ -40,6 +39,7 @@ from meshd.inference.llama_engine.ggml import (
 )
 from meshd.inference.llama_engine.gpu.split import GpuSplit
 from meshd.inference.llama_engine.graph.node_limit import raise_graph_node_limit
+from meshd.inference.llama_engine.graph.paged_attention import PagedAttention
 from meshd.inference.llama_engine.graph.passes import Evaluator, GraphPart, Pass
 from meshd.inference.llama_engine.graph.program import Program
 from meshd.inference.llama_engine.graph.runner import GraphRunner, Rules
@@ -47,8 +47,7 @@ from meshd.inference.llama_engine.graph.tap import GraphTap
 from meshd.inference.llama_engine.kernels.native import kernels_for
 from meshd.inference.llama_engine.kernels.node_filter import NodeFilter
 from meshd.inference.llama_engine.kv.state_map import StateMap
-from meshd.inference.llama_engine.kv.window_cache import WindowCache
-from meshd.inference.llama_engine.library_log import ABORT_CALLBACK, LOG_CALLBACK, last_error, unlogged, watching_gpu
+from meshd.inference.llama_engine.library_log import ABORT_CALLBACK, LOG_CALLBACK, last_error, watching_gpu
 from meshd.inference.llama_engine.weights.loading import ModelWeights, rescale_attention
 from meshd.inference.llama_engine.weights.slices import GgufSlice
 from meshd.models.files import disk_errors
@@ -64,10 +63,6 @@ _UNLIMITED: Final = 1 << 30
 # This maps the return codes of ``llama_process`` that indicate a GPU failure to their explanations.
 _GPU_FAILURES: Final = {-2: "it is out of memory", -3: "its graph failed"}
 _UNMAPPED: Final = 0  # This ``llama_load_mode`` value disables mmap.
-# llama.cpp serialises an empty KV cache (one stream, no cells) as these bytes.
-_NO_CELLS: Final = struct.pack("<2I", 1, 0)
-# This serialised KV cache is invalid on purpose. Restoring it makes llama.cpp clear a sequence.
-_TOO_MANY_CELLS: Final = struct.pack("<2I", 1, _UNLIMITED)
 
 
 class _Traits(ctypes.Structure):
@@ -289,9 +284,6 @@ class Context:
 
     If ``backend`` is given, meshd computes llama.cpp's graphs on it under the ``rules``, and ``nodes`` holds the graph
     of a one-row pass. Otherwise llama.cpp computes them, on ``threads`` threads and on the model's GPUs.
-
-    ``windows`` replaces llama.cpp's sliding-window cache, which then stays empty between passes and is omitted from
-    saved states. This requires a model loaded with a one-token window.
     """
 
     def __init__(
@@ -304,7 +296,6 @@ class Context:
         threads: int,
         kv_type: int,
         backend: CpuBackend | None,
-        windows: WindowCache | None = None,
         outputs: int = 0,
         rules: Rules = lambda _what, _graph: [],
     ) -> None:
@@ -315,8 +306,7 @@ class Context:
         self.outputs = outputs or rows
         self._joined = False
         self._on_gpu = bool(model.gpu_model)
-        self._windows, self._suffix = windows, _NO_CELLS if windows else b""
-        self._runner = runner = GraphRunner(backend, rules, windows) if backend else None
+        self._runner = runner = GraphRunner(backend, rules) if backend else None
         node_filter = NodeFilter()
         self._evaluator: Evaluator = runner or GraphTap(node_filter)
         options = lib.llama_context_default_params()
@@ -329,7 +319,7 @@ class Context:
         options.kv_unified = True
         # With several sessions, use a full-size sliding-window cache. A shared ring buffer would reorder their KV
         # cells, which changes the rounding.
-        options.swa_full = windows is None and sessions > 1
+        options.swa_full = sessions > 1
         # Keep a reference to the callback: llama.cpp holds only its address.
         options.cb_eval = self._callback = lib.ggml_backend_sched_eval_callback(self._evaluator.see)
         if runner is None:
@@ -346,8 +336,6 @@ class Context:
         self.use_threads(threads)
         self._memory = lib.llama_get_memory(self._handle)
         self._batch = lib.llama_batch_ext_init(self._handle)
-        # Every saved state starts with these bytes.
-        self._prefix = self.read_sequence(0)[:8].tobytes() if windows else b""
         self.nodes = list(self.record([0]).values())
 
     def use_threads(self, threads: int) -> None:
@@ -371,6 +359,27 @@ class Context:
         nodes = self._runner.prepare(partial(self._process, [0] * n, list(range(n)), wanted, tokens))
         lib.llama_memory_clear(self._memory, False)
         return nodes
+
+    def record_apart(self, earlier: Sequence[int], latest: Sequence[int]) -> dict[int, GgmlTensor]:
+        """Record the graph for the last token of a sequence that has a gap between two runs of positions.
+
+        The context must be empty, and the result is as for `record`. The graph's inputs stay filled in.
+        """
+        if self._runner is None:
+            return {}
+        # llama.cpp accepts no gap within a sequence, but it can merge two sequences.
+        for sequence, positions in enumerate((earlier, latest[:-1])):
+            for position in positions:
+                self._runner.prepare(partial(self._process, [sequence], [position], [True], ()))
+        self.share(1, 0, 0)
+        nodes = self._runner.prepare(partial(self._process, [0], [latest[-1]], [True], ()))
+        lib.llama_memory_clear(self._memory, False)
+        return nodes
+
+    def redirect(self, paged: PagedAttention) -> None:
+        """Make attention write and read the blocks of ``paged``. This has no effect on a context without a ``backend``."""
+        if self._runner is not None:
+            self._runner.paged = paged
 
     def sample_graphs(self) -> Iterator[dict[int, GgmlTensor]]:
         """Yield the graphs for a prefill block, a few tokens and a single token, which differ in some layers.
@@ -403,8 +412,6 @@ class Context:
         if what.joined != self._joined:
             self._joined = what.joined
             lib.llama_set_causal_attn(self._handle, not what.joined)
-        if self._windows:
-            self._windows.begin(what.sequences, what.positions, wanted)
         return partial(self._process, what.sequences, what.positions, wanted, what.tokens)
 
     def _process(self, sequences: list[int], positions: list[int], wanted: list[bool], tokens: Sequence[int]) -> bool:
@@ -417,23 +424,9 @@ class Context:
             if output:
                 lib.llama_batch_ext_set_output_logits(batch, row, True)
         code = process_batch(self._handle, batch, on_gpu=self._on_gpu)
-        if self._windows:
-            self._empty_window_cache(set(sequences))
         if code not in (0, 1):
             raise EngineFailed(f"llama.cpp did not compute {len(sequences)} rows ({code}): {last_error()}")
         return bool(code == 0)
-
-    def _empty_window_cache(self, sequences: set[int]) -> None:
-        """Clear llama.cpp's sliding-window cache.
-
-        No API call clears only this cache, but llama.cpp clears it when restoring a state fails, so this passes an
-        invalid state on purpose.
-        """
-        data = self._prefix + _TOO_MANY_CELLS
-        pointer, only = ctypes.cast(ctypes.c_char_p(data), _U8), lib.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY
-        with unlogged():
-            for sequence in sequences:
-                lib.llama_state_seq_set_data_ext(self._handle, pointer, len(data), sequence, only)
 
     def forget(self, sequence: int, start: int = 0, end: int = -1) -> None:
         """Remove a sequence's tokens from position ``start`` to ``end``, or to the end of the sequence by default.
@@ -452,7 +445,7 @@ class Context:
         data = np.empty(lib.llama_state_seq_get_size_ext(self._handle, sequence, flags), np.uint8)
         with self.watching():
             size = lib.llama_state_seq_get_data_ext(self._handle, data.ctypes.data_as(_U8), len(data), sequence, flags)
-        return data[: size - len(self._suffix)]
+        return data[:size]
 
     @property
     def can_map(self) -> bool:
@@ -485,7 +478,7 @@ class Context:
     def write_sequence(self, sequence: int, data: bytes | memoryview, *, partly: bool = False) -> bool:
         """Restore a sequence from the output of `read_sequence`. Returns False if the KV pool is full."""
         flags = lib.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY if partly else 0
-        state = np.frombuffer(bytes(data) + self._suffix if self._suffix else data, np.uint8)
+        state = np.frombuffer(data, np.uint8)
         pointer = ctypes.cast(state.ctypes.data, _U8)
         return bool(lib.llama_state_seq_set_data_ext(self._handle, pointer, len(state), sequence, flags))
 

@@ -36,14 +36,6 @@ def logged() -> Iterator[list[str]]:
 
 
 @contextlib.contextmanager
-def unlogged() -> Iterator[None]:
-    """Discard the lines that llama.cpp logs in this context, so that `last_error` does not report them."""
-    lines = _lines.copy()
-    yield
-    _lines[:] = lines
-
-
-@contextlib.contextmanager
 def watching_gpu() -> Iterator[list[str]]:
     """Collect the errors that llama.cpp logs inside this ``with`` block, and raise GpuFailed if any remain at the end."""
     errors: list[str] = []

@@ -24,6 +24,7 @@ from meshd.inference.llama_engine.graph.known_nodes import is_known_as
 from meshd.inference.llama_engine.graph.matmul import Matrix
 from meshd.inference.llama_engine.graph.passes import Pass
 from meshd.inference.llama_engine.kv.interface import SegmentKv
+from meshd.inference.llama_engine.kv.pool import Pool
 from meshd.inference.llama_engine.library import Model
 from meshd.inference.llama_engine.settings import SegmentSettings
 from meshd.inference.llama_engine.weights.interface import SegmentWeights
@@ -121,8 +122,9 @@ class Segment:
 
     def regain_gpus(self) -> None:
         """Move weights from RAM back to the GPUs if they fit again. Raises Busy."""
-        if self.weights.would_return(self.kv.pool.fitted_cells):
-            self.kv.pool.tighten()
+        pool = self.kv.pool
+        if isinstance(pool, Pool) and self.weights.would_return(pool.fitted_cells):
+            pool.tighten()
 
     def close(self) -> None:
         """Free the memory. The segment is unusable afterwards."""
@@ -166,6 +168,11 @@ class Segments:
         """Return the segments that overlap ``layers``."""
         return [segment for segment in self._all if segment.layers.overlaps(layers)]
 
+    def pools(self, layers: LayerRange | None = None) -> list[Pool]:
+        """Return the pools of llama.cpp's KV cells in all segments, or in those of ``layers``. A paged cache has none."""
+        pools = (segment.kv.pool for segment in (self._all if layers is None else self.of(layers)))
+        return [pool for pool in pools if isinstance(pool, Pool)]
+
     def forget(self, sequence: int, start: int = 0) -> None:
         """Remove a sequence's tokens from position ``start`` onwards, in every segment."""
         for segment in self._all:
@@ -174,8 +181,8 @@ class Segments:
     def limit(self, most_cells: int) -> None:
         """Set the maximum size of every KV pool."""
         self._settings = replace(self._settings, most_cells=most_cells)
-        for segment in self._all:
-            segment.kv.pool.most_cells = most_cells
+        for pool in self.pools():
+            pool.most_cells = most_cells
 
     def regain_gpus(self) -> None:
         """Move weights back to the GPUs, at most once per `GPU_RECHECK_INTERVAL_S`. The stage must be idle."""

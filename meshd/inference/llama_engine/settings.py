@@ -14,6 +14,7 @@ from meshd.inference.llama_engine.kv.value_types import KvType
 from meshd.inference.llama_engine.weights.from_disk.streamer import WeightStreamer
 from meshd.inference.llama_engine.weights.reader import WeightReader
 from meshd.models.gguf.architectures import Metadata
+from meshd.models.sizes.kv_budget import SlidingWindow
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,6 +41,7 @@ class SegmentSettings:
     kv_type: KvType
     sequences: int
     most_cells: int
-    window: int  # meshd's sliding-window cache keeps windows of this many tokens. 0 disables that cache.
+    may_page: bool  # If true, the KV cache is paged unless the model's graph rules that out.
+    window: SlidingWindow | None  # A paged cache releases the tokens that have left this window.
     before_growth: Callable[[], None]  # These two callbacks run before a KV pool grows and after it has been resized.
     after_resize: Callable[[PoolResize], None]

@@ -57,6 +57,7 @@ from meshd.inference.llama_engine.weights.reader import WeightReader
 from meshd.inference.llama_engine.weights.token_table import TokenTable
 from meshd.inference.marks import GENERATION_PROMPT_TOKENS
 from meshd.inference.worker.copying_stage import Bytes, StateRows
+from meshd.inference.worker.kv.block_table import BlockStore
 from meshd.inference.worker.stage import Item, in_passes
 from meshd.links.interface import Message
 from meshd.models.formats.manifest import read_facts, read_manifest
@@ -196,7 +197,8 @@ class LlamaStage:
             precise=precise,
             before_growth=self._before_growth,
             after_resize=lambda resize: self.after_resize(resize),  # noqa: PLW0108  # The callback is assigned later.
-            window=plan.window.span if plan.window and self.mode.own_graphs and supports(Feature.WINDOW_CACHE) else 0,
+            may_page=plan.may_page and supports(Feature.PAGED_CACHE),
+            window=plan.window,
             kernels=kernels,
             on_fallback=self._on_fallback,
             packing_threads=max(packing_threads, threads),
@@ -302,7 +304,7 @@ class LlamaStage:
     def crowds_gpus(self) -> bool:
         """Whether the KV cache is so full that a few more tokens would push weights off a GPU."""
         self.memory.sequences.tidy()
-        return any(segment.kv.pool.is_crowded for segment in self._segments)
+        return any(pool.is_crowded for pool in self._segments.pools())
 
     # --- worker.stage.Stage --------------------------------------------------------------------------------------------
 
@@ -338,6 +340,7 @@ class LlamaStage:
         return msgpack.encode(structs.replace(self.disk.notes, answer_rows=self.answer_rows)) if self.disk else b""
 
     def rest(self) -> bool:
+        self.reclaim()
         self.memory.enforce_limit()
         self.memory.logs.trim()
         if self.plan.skips_layers:
@@ -345,7 +348,6 @@ class LlamaStage:
         for segment in self._segments:
             segment.kv.pool.rest()
         if self.gpus:
-            self.memory.sequences.tidy()
             self._segments.regain_gpus()
         with self._products.lock:
             if cut := self._segments.cut(self._segments.entered):
@@ -388,15 +390,7 @@ class LlamaStage:
         found: dict[int, list[Array]] = {id(item.state): [] for item in items}
         try:
             for together in self._passes(items, bulk=logits or not (ends and self.gpus)):
-                rows = 0
-                for item in together:
-                    item.state.before_pass(item, alone=len(together) == 1)
-                    rows += item.n
-                if rows > self._widest_rows:
-                    self._widest_rows = rows
-                    self._fit_weights()
-                self.before_pass()
-                self.memory.make_space(rows)
+                self._prepare_pass(together)
                 for item, part in zip(together, self._run(layers, together, logits=logits), strict=True):
                     found[id(item.state)].append(part)
         except BaseException:
@@ -410,6 +404,20 @@ class LlamaStage:
         return [
             parts[0] if len(parts) == 1 else np.concatenate([nothing, *filter(len, parts)]) for parts in found.values()
         ]
+
+    def _prepare_pass(self, items: Sequence[Item]) -> None:
+        """Take the checkpoints that are due, and free the memory that a pass needs. Raises Busy."""
+        rows = unreserved_rows = 0
+        for item in items:
+            item.state.before_pass(item, alone=len(items) == 1)
+            rows += item.n
+            unreserved_rows += 0 if item.state.is_reserved(item.start + item.n) else item.n
+        if rows > self._widest_rows:
+            self._widest_rows = rows
+            self._fit_weights()
+        self.before_pass()
+        if unreserved_rows:
+            self.memory.require_space(unreserved_rows)
 
     def _redo(self, layers: LayerRange, item: Item, *, logits: bool) -> None:
         """Rebuild the recurrent state at the start of ``item`` by recomputing the tokens since the last checkpoint."""
@@ -473,7 +481,7 @@ class LlamaStage:
         if not (self.gpus or self.plan.has_indexer):
             return self.bulk_rows
         # In a shared KV pool, the scores and masks have a column for the cells of all sessions.
-        cells = start if self.plan.own_caches else self._segments.first.kv.pool.used
+        cells = start if self.plan.own_caches else self._segments.pools()[0].used
         if self.gpus:
             return self.gpus.batch_rows(max(start, cells))
         blocks = max(1, _MAX_PREFILL_PAIRS // (max(cells, 1) * PASS_ROWS))
@@ -623,6 +631,17 @@ class LlamaStage:
 
     def windows(self, layers: LayerRange) -> dict[int, int]:
         return self.memory.windows(layers)
+
+    @property
+    def blocks(self) -> BlockStore | None:
+        return self.memory.blocks
+
+    def use_blocks(self, blocks: BlockStore) -> None:
+        self.reclaim()
+        self.memory.use_blocks(blocks)
+
+    def reclaim(self) -> None:
+        self.memory.sequences.tidy()
 
     @property
     def pool_bytes(self) -> int:

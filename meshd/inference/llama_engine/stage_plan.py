@@ -82,6 +82,7 @@ class StagePlan:
     repacked: bool
     window: SlidingWindow | None  # This is set if any of the layers use a sliding window.
     has_indexer: bool  # If true, the model scores all cached tokens to select some for sparse attention.
+    may_page: bool  # If true, nothing but its graph can keep the model from using a paged KV cache.
     expert_types: frozenset[str]
     has_further_weights: bool  # If true, the model has weights of a type outside `COMMON_TYPES`, in any layer.
     sessions: int  # The stage holds at most this many sessions at once.
@@ -144,6 +145,7 @@ def plan_stage(
     window = _window_in(mode.kv_type, metadata)
     has_window = window is not None and window.bytes_in(layers) > 0 and not mode.precise
 
+    has_indexer = bool(metadata.get(f"{facts.architecture}.attention.indexer.top_k"))
     quirks = quirks_of(metadata)
     shares_passes = bool(attention_layers(metadata)) and not quirks.mixes_states
     return StagePlan(
@@ -159,7 +161,8 @@ def plan_stage(
         edges=(layers.start, *sorted(inner_cuts), layers.end),
         repacked=_repacks(facts, mode),
         window=window if has_window else None,
-        has_indexer=bool(metadata.get(f"{facts.architecture}.attention.indexer.top_k")),
+        has_indexer=has_indexer,
+        may_page=mode.own_graphs and not (mode.precise or own_caches or has_indexer),
         expert_types=frozenset(kind for name, kind in facts.types.items() if _EXPERTS in name),
         has_further_weights=any(kind in GGUF and kind not in COMMON_TYPES for kind in facts.types.values()),
         sessions=sessions,

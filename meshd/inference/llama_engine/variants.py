@@ -14,12 +14,12 @@ from meshd.inference.llama_engine.conformance.verdict import supports
 from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
 from meshd.inference.llama_engine.kv.deferring import DeferringKv, StatesRefused
 from meshd.inference.llama_engine.kv.interface import SegmentKv
-from meshd.inference.llama_engine.kv.memory import KvMemory, WindowMemory
+from meshd.inference.llama_engine.kv.memory import KvMemory, PagedMemory, WindowMemory
+from meshd.inference.llama_engine.kv.paged_pool import PagedPool
 from meshd.inference.llama_engine.kv.plain import PlainKv
 from meshd.inference.llama_engine.kv.recurrent import RecurrentKv, ReorderedKv
 from meshd.inference.llama_engine.kv.states import DeferringState, LlamaState, RecomputingState, SlidingWindowState
 from meshd.inference.llama_engine.kv.swapped import SwappedKv
-from meshd.inference.llama_engine.kv.windowed import WindowedKv, WindowsRefused, with_shortest_window
 from meshd.inference.llama_engine.library import Model
 from meshd.inference.llama_engine.segment import Segment, Segments
 from meshd.inference.llama_engine.settings import SegmentSettings
@@ -37,12 +37,6 @@ def load_segment(layers: LayerRange, settings: SegmentSettings) -> Segment:
     """Load ``layers`` with suitable weights and KV cache implementations. Raises ModelRefused or StoreFull."""
     piece = slice_of(settings.folder, layers, settings.reader)
     blocks = SegmentBlocks(settings.metadata, layers, piece.table_width)
-    if settings.window:
-        weights = _weights(with_shortest_window(piece), blocks, settings)
-        try:
-            return Segment(blocks, weights, WindowedKv(blocks, weights, settings))
-        except WindowsRefused:  # Fall back to keeping all tokens in the KV pool. `calibration.py` warns about this.
-            weights.close()
     weights = _weights(piece, blocks, settings)
     return Segment(blocks, weights, _kv(blocks, weights, settings))
 
@@ -82,13 +76,17 @@ def sessions_for(
 ) -> tuple[KvMemory, Callable[[LayerRange], LlamaState]]:
     """Return the KV budget of these segments, and a factory of empty sessions on a range of their layers.
 
-    No model has both a window cache and recurrent layers (`window_of`).
+    No model both releases a sliding window and has recurrent layers (`window_of`).
     """
     kv = segments.first.kv
-    if isinstance(kv, WindowedKv) and plan.window:
-        shared = WindowMemory(plan, segments, plan.window, kv.cache, kv_bytes)
-        return shared, partial(SlidingWindowState, shared)
-    memory = KvMemory(plan, segments, plan.cost, kv_bytes)
+    memory: KvMemory
+    if not isinstance(kv.pool, PagedPool):
+        memory = KvMemory(plan, segments, plan.cost, kv_bytes)
+    elif kv.pool.windows and plan.window:
+        memory = WindowMemory(plan, segments, kv.pool, plan.window, kv_bytes)
+        return memory, partial(SlidingWindowState, memory)
+    else:
+        memory = PagedMemory(plan, segments, kv.pool, plan.cost, kv_bytes)
     if isinstance(kv, DeferringKv) and kv.defers:
         return memory, partial(DeferringState, memory, kv)
     return memory, partial(RecomputingState if isinstance(kv, RecurrentKv) else LlamaState, memory)

@@ -39,6 +39,9 @@ class StateFormat(Protocol):
     """Describes the sizes of an engine's KV state, so that replicated data can be validated."""
 
     @property
+    def layers(self) -> LayerRange: ...
+
+    @property
     def log_bytes(self) -> int:
         """The size in bytes of one token's hidden state, as sent to the next stage."""
         ...

@@ -104,7 +104,7 @@ class Loop:
     ``clock`` returns monotonic seconds, and ``ms_64`` is the last measured time to prefill 64 tokens. ``fewest_rows``
     is the minimum prefill chunk, because a smaller one would be no faster. ``bulk_rows`` is the minimum while no
     session is decoding. ``may_run_ahead`` is called after every step that sampled one token, and when a precomputed
-    step is discarded.
+    step is discarded. ``kept`` is what the worker retained while it slept.
     """
 
     def __init__(
@@ -123,6 +123,7 @@ class Loop:
         row_exact: bool = False,
         copying: bool = False,
         may_run_ahead: Callable[[], bool] = lambda: True,
+        kept: RetainedKv | None = None,
     ) -> None:
         self.stands_by = True  # `Engine.stand_by` sets whether the worker may sleep when idle.
         self._stage = stage
@@ -165,13 +166,18 @@ class Loop:
         cache_limit = config.prefix_bytes if stage.packs or stage.checkpoints else 0
         self._ledger = KvLedger(config.kv_budget_bytes, cache_limit=cache_limit, pool=pool, borrows=config.from_disk)
         if pool is not None:
-            pool.before_growth = self._before_growth
+            pool.before_growth = self._claim_memory if pool.blocks else self._before_growth
             pool.after_resize = self._after_resize
         self._sessions: Sessions[State] = Sessions(self._ledger, new=stage.state, ttl_s=config.prefix_ttl_s)
         self._ahead = RunAhead(stage, self._sessions, allowed=may_run_ahead, withdraw=self._withdraw)
-        self._copies = copies.WorkerCopies(cast(CopyingStage, stage), self._sessions, config) if copying else None
+        self._copies: copies.WorkerCopies | None = None
+        if copying:
+            blocks = kept.blocks if kept else None
+            self._copies = copies.WorkerCopies(cast(CopyingStage, stage), self._sessions, config, blocks)
         if isinstance(stage, StreamingStage):
             stage.between_reads = self.export_within_pass
+        if kept is not None:
+            self._resume(kept)
 
     def turn(self) -> None:
         """Run the loop once: accept new calls, compute one batch, and reply. Raises EOFError when the daemon is gone."""
@@ -198,11 +204,14 @@ class Loop:
     @property
     def kept(self) -> RetainedKv:
         """The memory limits and replicated KV that the worker retains while it sleeps with its stage unloaded."""
-        copies = self._copies.store.standing if self._copies else {}
         ledger = self._ledger
-        return RetainedKv(ledger.budget_bytes, ledger.space_bytes, ledger.occupied_bytes, copies)
+        kept = RetainedKv(ledger.budget_bytes, ledger.space_bytes, ledger.occupied_bytes)
+        if self._copies is not None:
+            kept.blocks = self._copies.store.blocks
+            kept.copies = self._copies.store.standing
+        return kept
 
-    def resume(self, kept: RetainedKv) -> None:
+    def _resume(self, kept: RetainedKv) -> None:
         """Restore the cache limits and replicated KV that the worker retained while it slept."""
         if self._copies is not None:
             self._copies.store.adopt(kept.copies)
@@ -347,6 +356,11 @@ class Loop:
         if self._gpus is not None:
             self._vitals.placement = self._gpus.placement
             self._vitals.gpu_warning = self._gpus.warning
+
+    def _claim_memory(self) -> None:
+        """Report a higher memory demand at once, so that the node's other engines free memory as the blocks fill."""
+        if (claimed_bytes := self._ledger.claimed_bytes) > self._vitals.kv_claimed:
+            self._vitals.claim(claimed_bytes)
 
     def _before_growth(self) -> None:
         # Report the new memory demand now, so that the node's other engines can free memory before the pool takes it.

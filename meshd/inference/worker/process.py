@@ -32,7 +32,7 @@ from meshd.inference.worker.colocated import ColocatedModel, HostLink
 from meshd.inference.worker.loop import Loop
 from meshd.inference.worker.pooling_loop import Embedder, PoolingLoop
 from meshd.inference.worker.scheduler import BLOCK_ROWS
-from meshd.inference.worker.sleep import SLEEP_AFTER_S, Sleeper, SleepingStage
+from meshd.inference.worker.sleep import SLEEP_AFTER_S, RetainedKv, Sleeper, SleepingStage
 from meshd.inference.worker.stage import Closeable, ProgressReporter, ScanningStage, Stage
 from meshd.inference.worker.state import most_tokens
 from meshd.inference.worker.threads import ThreadGovernor
@@ -150,9 +150,11 @@ class _Worker:
             raise SystemExit(f"layers {config.layers} did not wake: {error.message}") from error
         if (again.arith, again.layout) != (sleeper.loaded.arith, sleeper.loaded.layout):
             raise SystemExit("the engine was replaced by another version while it slept")
-        loop, _ = _loop(stage, sleeper.loaded, self.link, config, self.vitals, may_run_ahead=self.link.may_run_ahead)
+        link = self.link
+        loop, _ = _loop(
+            stage, sleeper.loaded, link, config, self.vitals, may_run_ahead=link.may_run_ahead, kept=sleeper.hand_back()
+        )
         self.vitals.finish()
-        cast(Loop, loop).resume(sleeper.hand_back())
         cast(Loop, loop).receive(arrivals)
         return self._work(stage, loop, config, sleeper.loaded)
 
@@ -232,6 +234,7 @@ def _loop(
     vitals: Vitals,
     *,
     may_run_ahead: Callable[[], bool] = lambda: True,
+    kept: RetainedKv | None = None,
 ) -> tuple[Loop | PoolingLoop, int]:
     """Make the main loop for a stage or an embedder, and return it with the number of tokens that its budget holds."""
     if isinstance(stage, ProgressReporter):
@@ -252,6 +255,7 @@ def _loop(
         row_exact=loaded.row_exact,
         copying=bool(loaded.layout),
         may_run_ahead=may_run_ahead,
+        kept=kept,
         codec=rows.ArrayCodec(stage),
         sampler=sampling.LogitSampler(Path(config.folder), stage.vocab_size, scan),
     )

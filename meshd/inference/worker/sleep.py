@@ -14,7 +14,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -26,6 +26,7 @@ from meshd.inference.engine import BeginCopy, Export, ExportSnapshot, MarkCopy, 
 from meshd.inference.worker.calls import messages
 from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, pick, to_error_reply
 from meshd.inference.worker.copying_stage import Bytes, StateFormat, StateRows
+from meshd.inference.worker.kv.block_table import BlockStore
 from meshd.inference.worker.kv.copy_store import CopyStore, StandingCopy
 from meshd.inference.worker.kv.ledger import COPIES, KvLedger
 from meshd.links.interface import Message
@@ -90,7 +91,8 @@ class RetainedKv:
     kv_bytes: int
     space_bytes: int
     occupied_bytes: int
-    copies: dict[SessionId, StandingCopy]
+    blocks: BlockStore | None = None
+    copies: dict[SessionId, StandingCopy] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,13 +155,15 @@ class Sleeper:
                 sleeper: Sleeper = pickle.load(file)  # noqa: S301  # This process wrote the unnamed file itself.
             except (pickle.UnpicklingError, AttributeError, ImportError, TypeError) as error:
                 raise SystemExit(f"meshd was replaced while this node ran ({error}); run `meshd restart`") from error
+            for copy, _, _ in sleeper.kept.copies.values():
+                copy.load_blocks(file)
         return sleeper
 
     def sleep(self, link: WorkerLink, vitals: Vitals) -> list[WorkerCall | Withdrawn]:
         """Serve calls until one needs the stage, and return that call and all later arrivals. Raises EOFError."""
         model = f"{self.config.digest} {self.loaded.layout}"
         ledger = KvLedger(self.kept.kv_bytes, borrows=True)
-        store = CopyStore(model, self._format, ledger)
+        store = CopyStore(model, self._format, ledger, self.kept.blocks)
         store.adopt(self.kept.copies)
         while True:
             vitals.tick += 1
@@ -176,9 +180,6 @@ class Sleeper:
                     # Drop the old store's references now. It is part of a reference cycle, which would keep the KV data
                     # alive until the next garbage collection.
                     store.copies.clear()
-                    # Return free heap memory to the OS. Growing the KV buffers has left gaps of about a quarter of
-                    # their size.
-                    system.trim_heap()
                     return [arrival, *later]
             self._settle(ledger)
             # If replicated KV was evicted, return its memory to the OS, because the node's in-memory engine may now
@@ -233,7 +234,7 @@ class Sleeper:
         to that KV.
         """
         kept = self.kept
-        self.kept = RetainedKv(kept.kv_bytes, kept.space_bytes, kept.occupied_bytes, {})
+        self.kept = RetainedKv(kept.kv_bytes, kept.space_bytes, kept.occupied_bytes)
         return kept
 
     def _answer(self, call: WorkerCall, link: WorkerLink, store: CopyStore) -> bool:
@@ -290,6 +291,8 @@ class Sleeper:
         self.kept.copies = store.standing
         with contextlib.suppress(OSError), tempfile.TemporaryFile(dir=self.config.folder) as file:
             pickle.dump(self, file, pickle.HIGHEST_PROTOCOL)
+            for copy in store.copies.values():
+                copy.save_blocks(file)
             file.seek(0)
             os.set_inheritable(file.fileno(), True)
             with link.silenced():

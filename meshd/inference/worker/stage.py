@@ -8,6 +8,7 @@ from typing import Any, Protocol, runtime_checkable
 
 from meshd.inference.engine import Choice, PoolResize, Run
 from meshd.inference.images import Spans
+from meshd.inference.worker.kv.block_table import BlockStore
 from meshd.inference.worker.state import State
 from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Message
@@ -163,13 +164,27 @@ class Closeable(Protocol):
 
 @runtime_checkable
 class PooledStage(Protocol):
-    """A stage that stores all KV states in one pool. Resizing the pool stalls every session."""
+    """A stage that stores all KV states together, either in `blocks` or in one pool.
+
+    Resizing a pool stalls every session. Blocks need no resizing, so the methods that do it have no effect on them.
+    """
 
     # The stage calls this after raising `pool_bytes`, and before allocating the memory.
     before_growth: Callable[[], None]
     # The stage calls this before each forward pass of a step, because each pass may increase `checkpoint_bytes`.
     before_pass: Callable[[], None]
     after_resize: Callable[[PoolResize], None]
+
+    @property
+    def blocks(self) -> BlockStore | None:
+        """The store in which the sessions' KV is paged, or None. Replicated caches in it are restored without a copy."""
+        ...
+
+    def use_blocks(self, blocks: BlockStore) -> None:
+        """Continue with the store of an earlier load of this stage. The stage must have no sessions."""
+
+    def reclaim(self) -> None:
+        """Free the KV of the states that have been dropped."""
 
     @property
     def pool_bytes(self) -> int:

@@ -80,11 +80,14 @@ def test_a_forged_piece_is_refused_or_has_the_right_sizes(at, junk, lost):
     store.begin(BeginCopy("s", LAYERS))
     with contextlib.suppress(BadTensor):
         store.store_untrusted(StorePiece("s", LAYERS, 0, hashlib.sha256(body).digest() + body))
-    assert all(len(column.data) == 16 * column.end for column in store.get("s").planes.values())
+    copy = store.get("s")
+    end = copy.reach(LAYERS, 0, 1000)
+    assert all(len(plane) == 16 * rows.n for rows in copy.rows(LAYERS, 0, end) for plane in rows.planes)
+    assert all(layer.end == layer.held.end == end for layer in copy.layers.values())
 
 
 @pytest.mark.parametrize(
-    ("space_bytes", "borrows", "kept"), [(MB, False, ["old", "new"]), (6000, False, ["new"]), (MB, True, ["new"])]
+    ("space_bytes", "borrows", "kept"), [(MB, False, ["old", "new"]), (9000, False, ["new"]), (MB, True, ["new"])]
 )
 def test_a_next_turn_never_holds_two_copies_where_only_one_has_room(space_bytes, borrows, kept):
     most_bytes = []
@@ -96,14 +99,14 @@ def test_a_next_turn_never_holds_two_copies_where_only_one_has_room(space_bytes,
 
     store = CopyStore("m", HashStage(HashModel(2).spec, LAYERS), Watched(space_bytes, borrows=borrows))
     store.begin(BeginCopy("old", LAYERS))
-    store.store_untrusted(StorePiece("old", LAYERS, 0, sealed(["m", "old", [0, 2], [0, 100, [bytes(1600)] * 2]])))
+    store.store_untrusted(StorePiece("old", LAYERS, 0, sealed(["m", "old", [0, 2], [0, 180, [bytes(2880)] * 2]])))
     store.end("old", keep=True)
-    assert store.begin(BeginCopy("new", LAYERS, 0, "old", 90)) == 90
+    assert store.begin(BeginCopy("new", LAYERS, 0, "old", 120)) == 120
     assert list(store.copies) == kept
     assert max(most_bytes) <= space_bytes
 
 
-@pytest.mark.parametrize(("space_bytes", "occupied_bytes"), [(4000, 0), (MB, MB - 4000)])
+@pytest.mark.parametrize(("space_bytes", "occupied_bytes"), [(5000, 0), (MB, MB - 5000)])
 def test_a_spare_does_not_double_a_running_copy_without_room_even_for_a_moment(
     monkeypatch, space_bytes, occupied_bytes
 ):
@@ -116,7 +119,7 @@ def test_a_spare_does_not_double_a_running_copy_without_room_even_for_a_moment(
         StorePiece("old", LAYERS, 0, sealed(["m", "old", [0, 2], [0, 100, [bytes(1600)] * 2, b"", []]]))
     )
     next_turn = BeginCopy("new", LAYERS, 0, "old", 100)
-    monkeypatch.delattr("meshd.inference.worker.kv.copy_store._Column.up_to")
+    monkeypatch.delattr("meshd.inference.worker.kv.replica.Copy.inherit")
     with pytest.raises(Busy):
         store.begin(next_turn)
     monkeypatch.undo()

@@ -10,6 +10,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from meshd.inference.llama_engine.calibration import calibrate
+from meshd.inference.llama_engine.kv.pool import Pool
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.worker.stage import Item
 from meshd.models.formats.manifest import read_facts, read_manifest
@@ -92,7 +93,7 @@ def assert_stages_give(truth, folder: Path, *, tolerance: float = 0.0, edges=(),
         state.truncate(prompt)
         stage.rest()
     check("after a rejected draft", prompt + 7, ours)
-    for number, disturb in enumerate((lambda pool: pool.make_space(1), lambda pool: pool._resize(2 * pool.cells)), 8):
+    for number, disturb in enumerate((compact, enlarge), 8):
         for stage in stages:
             disturb(stage._segments.first.kv.pool)
         check("in a pool that was compacted or enlarged", prompt + number, ours)
@@ -104,6 +105,19 @@ def assert_stages_give(truth, folder: Path, *, tolerance: float = 0.0, edges=(),
         check("from a copy", prompt + 12, list(map(copy_of, stages, ours)))
     for stage in stages:
         stage.close()
+
+
+def compact(pool):
+    if isinstance(pool, Pool):
+        pool.make_space(1)
+
+
+def enlarge(pool):
+    """Move a pool of cells, or the recurrent states beside a paged cache, into a larger context."""
+    if isinstance(pool, Pool):
+        pool._resize(2 * pool.cells)
+    else:
+        pool.renew(2 * pool.context.cells)
 
 
 def copy_of(stage, original, source=None):

@@ -59,6 +59,7 @@ class Recurrent(Sharing):
 
 
 class Form:
+    layers = LAYER
     log_bytes = 0
 
     def sizes(self, layers):
@@ -74,6 +75,7 @@ class Form:
 class Pool:
     """It grows and shrinks as llama.cpp's does, and notes the sessions that waited for a copy."""
 
+    blocks = None
     after_resize = None
     fixed_bytes = 0
     checkpoint_bytes = 0
@@ -90,6 +92,9 @@ class Pool:
         self.standby_bytes = standby_bytes
 
     def shrink_to_limit(self):
+        pass
+
+    def reclaim(self):
         pass
 
     def _size_for(self, more):
@@ -507,16 +512,6 @@ def test_a_pool_that_grows_ahead_of_a_failover_leaves_space_for_the_copy():
     node.copy("chat", BUDGET // 4)
     assert node.pool.resizes == 1
     assert node.pool.standby_bytes >= BUDGET // 4
-
-
-def test_a_growing_copy_returns_the_gaps_in_its_heap_at_intervals(monkeypatch):
-    trims = []
-    monkeypatch.setattr("meshd.system.trim_heap", lambda: trims.append(True))
-    monkeypatch.setattr("meshd.inference.worker.kv.copy_store._TRIM_INTERVAL_BYTES", 2000)
-    node = Node()
-    for _ in range(5):
-        node.copy("chat", 1000)
-    assert len(trims) == 2
 
 
 def booked(node, use, size_bytes):

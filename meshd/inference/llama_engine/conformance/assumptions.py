@@ -21,7 +21,7 @@ class Feature(Enum):
     STREAMING = "layers cannot run from the disk"
     SURVEY = "models of unlisted architectures cannot be analysed"
     REPLICATION = "KV caches are not replicated or saved to the disk"
-    WINDOW_CACHE = "sliding windows keep all tokens"
+    PAGED_CACHE = "responses pause while the KV cache grows, and sliding windows keep all tokens"
     STATE_MOVES = "models with recurrent layers are slower, especially with speculative decoding"
     Q8_CACHE = "a KV cache in q8 is unavailable"
     ATTENTION_SCALE = "Gemma 27B cannot be sharded"
@@ -45,7 +45,7 @@ _NEED_GRAPHS: Final = (
     Feature.KERNELS,
     Feature.STREAMING,
     Feature.SURVEY,
-    Feature.WINDOW_CACHE,
+    Feature.PAGED_CACHE,
     Feature.STATE_MOVES,
 )
 _NEED_TENSOR_LIST: Final = (Feature.MAPPED_WEIGHTS, Feature.STREAMING, Feature.SURVEY, Feature.Q8_CACHE)
@@ -72,8 +72,8 @@ ASSUMPTIONS: Final = (
     Assumption("graph_recording", "recording a graph without computing it", _NEED_GRAPHS),
     Assumption("kernel_operands", "the operands of the operators that meshd's kernels replace", (Feature.KERNELS,)),
     Assumption("kernel_results", "calling meshd's kernels from a graph", (Feature.KERNELS,)),
-    Assumption("state_format", "the format of a saved state", (Feature.REPLICATION, Feature.WINDOW_CACHE)),
-    Assumption("window_clearing", "clearing only the sliding-window cache", (Feature.WINDOW_CACHE,)),
+    Assumption("state_format", "the format of a saved state", (Feature.REPLICATION,)),
+    Assumption("paged_attention", "continuing a sequence whose KV cells are gone", (Feature.PAGED_CACHE,)),
     Assumption("state_moves", "moving recurrent states between cells", (Feature.STATE_MOVES,)),
     Assumption("cache_discovery", "finding a model's caches in its graph and log", (Feature.SURVEY,)),
     Assumption("node_limit", "raising the limit on graph nodes", (Feature.Q8_CACHE,)),
@@ -90,7 +90,7 @@ The remaining assumptions differ by model, so an engine checks them with the mod
 * Its graph moves recurrent states like those of the tiny models (`kv/deferring.py`).
 * Its operands have shapes that meshd's kernels support (`kernels/coverage.py`).
 * Its saved state fits a known pattern (`kv/state_format.py`, `kv/state_fields.py`).
-* Its GGUF file sets the sliding window, and only flash attention reads that cache (`kv/windowed.py`).
+* Only flash attention reads its KV caches, under masks that follow from the positions (`graph/cache_access.py`).
 * llama.cpp's kernels round alike up to some batch size (`calibration.py`).
 * The scale of a per-layer embedding table follows that tensor's pointer (`weights/loading.py`).
 """

@@ -23,7 +23,7 @@ import numpy as np
 from meshd.errors import EngineFailed, ModelRefused
 from meshd.inference.llama_engine.arithmetic import sample_results
 from meshd.inference.llama_engine.bindings import lib
-from meshd.inference.llama_engine.conformance.assumptions import expect
+from meshd.inference.llama_engine.conformance.assumptions import Violated, expect
 from meshd.inference.llama_engine.conformance.probe_model import (
     HEAD_WIDTH,
     HYBRID,
@@ -37,14 +37,14 @@ from meshd.inference.llama_engine.conformance.probe_model import (
     probe_model,
 )
 from meshd.inference.llama_engine.ggml import F16, Q8_0, Array, CpuBackend
+from meshd.inference.llama_engine.graph.cache_access import UnsupportedAccess
 from meshd.inference.llama_engine.graph.passes import LOGITS, GraphPart, Pass
 from meshd.inference.llama_engine.graph.state_cells import StateCells
 from meshd.inference.llama_engine.kernels.native import kernels_for
 from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
+from meshd.inference.llama_engine.kv.paged_pool import PagedPool, PagedShape
 from meshd.inference.llama_engine.kv.state_format import SAMPLE_POSITION, SequenceFormat
 from meshd.inference.llama_engine.kv.value_types import KV_F16
-from meshd.inference.llama_engine.kv.window_cache import WindowCache
-from meshd.inference.llama_engine.kv.windowed import with_shortest_window
 from meshd.inference.llama_engine.library import Context, Model, dequantize, load_model, start, traits_of, used_features
 from meshd.inference.llama_engine.library_log import logged, watching_gpu
 from meshd.inference.llama_engine.projector import import_mtmd
@@ -57,6 +57,7 @@ from meshd.models.gguf.writer import write_gguf
 _TOKENS: Final = [3, 14, 15, 9, 26, 5]
 _ALL: Final = range(len(_TOKENS))
 _CELLS: Final = 256
+_SESSIONS: Final = 8
 # Logits may differ by this fraction of their norm. Rounding causes about a tenth of it, and a fault ten times as much.
 _TOLERANCE: Final = 0.03
 _LLAMA: Final = ARCHITECTURES["llama"]
@@ -164,15 +165,21 @@ def state_format() -> None:
         expect([plane.view(np.float16).any() for plane in planes.values()] == [True, False], "layers are mixed up")
 
 
-def window_clearing() -> None:
-    """Run a model with meshd's sliding-window cache, and check that llama.cpp's stays empty."""
-    windows = WindowCache(16, KV_F16, lambda: None)
-    with _context(with_shortest_window(_probe(WINDOWED)), own_graphs=True, windows=windows) as context:
-        expect(windows.take_over(context.nodes, [0], prunes=True), "its graph reads the cache in another way")
-        _run(context, _ALL[:3])
-        expect(len(context.read_sequence(0, partly=True)) < WIDTH, "the cache keeps its tokens")
-        expect(context.write_sequence(0, context.read_sequence(0).tobytes()), "a saved state is not restored")
-        _expect_logits(_run(context, _ALL[3:]), WINDOWED)
+def paged_attention() -> None:
+    """Run models on meshd's blocks, while llama.cpp's KV cache holds only the current pass."""
+    for architecture in (PLAIN, WINDOWED, HYBRID):
+        with closing(Model(_probe(architecture))) as model, closing(CpuBackend(1)) as backend:
+            shape = PagedShape(layers={}, passing=_SESSIONS - 1, recurrent=architecture == HYBRID)
+            try:
+                pool = PagedPool(functools.partial(_new_context, model, backend=backend), shape)
+            except UnsupportedAccess:
+                raise Violated("its graph reads the cache in another way") from None
+            with closing(pool.context) as context:
+                for positions in ([0, 1, 2], [3], [4, 5]):
+                    sequences = [0] * len(positions)
+                    pool.begin(Pass(sequences=sequences, positions=positions), [True] * len(positions))
+                    _expect_batch(context, architecture, sequences, positions)
+                    pool.added(sequences)
 
 
 def state_moves() -> None:
@@ -305,8 +312,11 @@ def _context(piece: GgufSlice, *, own_graphs: bool = False, kv_type: int = F16, 
     with ExitStack() as held:
         model = held.enter_context(closing(Model(piece)))
         backend = held.enter_context(closing(CpuBackend(1))) if own_graphs else None
-        context = Context(model, cells=_CELLS, sessions=8, rows=8, threads=1, kv_type=kv_type, backend=backend, **more)
-        yield held.enter_context(closing(context))
+        yield held.enter_context(closing(_new_context(model, _CELLS, kv_type=kv_type, backend=backend, **more)))
+
+
+def _new_context(model: Model, cells: int, *, kv_type: int = F16, **more: Any) -> Context:
+    return Context(model, cells=cells, sessions=_SESSIONS, rows=8, threads=1, kv_type=kv_type, **more)
 
 
 def _run(

@@ -1,7 +1,7 @@
 """Computes part of llama.cpp's graph on the CPU.
 
 llama.cpp builds the graph and fills its inputs, but does not run it. The runner records the nodes once per batch shape
-(`recorder.py`), redirects some to other caches (`kv/head_major.py`, `kv/window_cache.py`), and compiles the ones it
+(`recorder.py`), redirects some to other caches (`paged_attention.py`, `kv/head_major.py`), and compiles the ones it
 needs (`program.py`). A pass therefore has no per-node Python overhead, and skipped layers cost nothing.
 """
 
@@ -15,12 +15,12 @@ from meshd.inference.llama_engine.conformance.assumptions import Feature
 from meshd.inference.llama_engine.conformance.verdict import supports
 from meshd.inference.llama_engine.ggml import Array, CpuBackend, GgmlTensor, operator
 from meshd.inference.llama_engine.graph.nodes import cache_buffers, needed_nodes, rotate
+from meshd.inference.llama_engine.graph.paged_attention import PagedAttention, PagedGraph
 from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
 from meshd.inference.llama_engine.graph.program import Program
 from meshd.inference.llama_engine.graph.recorder import GraphRecorder, RecordedGraph
 from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.kv.head_major import HeadMajorCache
-from meshd.inference.llama_engine.kv.window_cache import Masks, WindowCache
 
 # Each graph caches at most this many compiled programs, for example for different layer ranges.
 _MAX_PROGRAMS_PER_GRAPH: Final = 2
@@ -31,24 +31,23 @@ Rules: TypeAlias = Callable[[Pass, Mapping[int, GgmlTensor]], list[NodeRule]]
 
 @dataclass(frozen=True, slots=True)
 class _Compiled:
-    """A cached program with its sliding-window masks. ``key`` holds everything it depends on other than the graph."""
+    """A cached program. ``key`` holds everything it depends on other than the graph."""
 
     key: tuple[object, ...]
     program: Program
-    masks: Masks
 
 
 class GraphRunner:
     """Runs forward passes on the CPU by computing llama.cpp's graph nodes directly.
 
-    Call `prepare` while the KV cache is still empty.
+    Call `prepare` while the KV cache is still empty. If ``paged`` is set, attention uses its blocks instead.
     """
 
-    def __init__(self, backend: CpuBackend, rules: Rules, windows: WindowCache | None) -> None:
+    def __init__(self, backend: CpuBackend, rules: Rules) -> None:
         self.cache_buffers: set[int] = set()
+        self.paged: PagedAttention | None = None
         self._rules = rules
         self._backend = backend
-        self._windows = windows
         self._cache: HeadMajorCache | None = None
         self._recorder = GraphRecorder[_Compiled]()
 
@@ -76,8 +75,6 @@ class GraphRunner:
             return None
         recording = self._recorder.present
         compiled = self._compiled(what, part, recording)
-        if self._windows:
-            self._windows.gather(compiled.masks, joined=what.joined)
         if what.rotary:
             rotate(next((node for node in recording.nodes.values() if node.op == operator("ROPE")), None), what.rotary)
         return compiled.program
@@ -88,20 +85,18 @@ class GraphRunner:
             recording.derived.clear()
 
     def _compiled(self, what: Pass, part: GraphPart, recording: RecordedGraph[_Compiled]) -> _Compiled:
-        generation = self._windows.generation if self._windows else 0
-        key = (part, what.matmul, what.dry, bool(what.undoable), generation)
+        key = (part, what.matmul, what.dry, bool(what.undoable), self.paged.store if self.paged else None)
         for compiled in recording.derived:
             if compiled.key == key:
                 return compiled
-        masks = self._windows.masks_for(recording.nodes.values()) if self._windows else {}
-        nodes = [self._rewritten(node, masks) for node in needed_nodes(part, recording.nodes)]
+        nodes = needed_nodes(part, recording.nodes)
         rules = [what.matmul] if what.matmul else []
         rules += self._rules(what, recording.nodes)
-        compiled = _Compiled(key, Program(part, nodes, rules, self._backend), masks)
+        if self.paged:
+            rules.append(paged := PagedGraph(self.paged, recording.nodes))
+            nodes = list(map(paged.rewrite, nodes))
+        elif self._cache:
+            nodes = list(map(self._cache.rewrite, nodes))
+        compiled = _Compiled(key, Program(part, nodes, rules, self._backend))
         recording.derived[:] = [compiled, *recording.derived][:_MAX_PROGRAMS_PER_GRAPH]
         return compiled
-
-    def _rewritten(self, node: GgmlTensor, masks: Masks) -> GgmlTensor:
-        if self._windows and self._windows.uses(node):
-            return self._windows.rewrite(node, masks)
-        return node if self._cache is None else self._cache.rewrite(node)

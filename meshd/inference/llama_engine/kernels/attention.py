@@ -7,7 +7,7 @@ plan, so it is built once per pass.
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -26,6 +26,19 @@ class RowGroup:
 
     cells: Array
     sees: Array
+
+
+class GroupedAttention(GgmlTensor):
+    """An attention node whose rows' cells are known without reading its mask. Each pass iterates over ``groups``."""
+
+    groups: Iterable[RowGroup]
+
+    @classmethod
+    def of(cls, node: GgmlTensor, groups: Iterable[RowGroup]) -> GroupedAttention:
+        grouped = cls.from_buffer_copy(node)
+        grouped.owner = node  # The original keeps its operands alive.
+        grouped.groups = groups
+        return grouped
 
 
 def row_groups(visible: Array, cells: Array) -> Iterator[RowGroup]:
@@ -78,7 +91,7 @@ class AttentionPlan:
         sees: list[Array] = []
         groups: list[tuple[int, int]] = []
         cell_count = 0
-        for group in self._groups():
+        for group in self._node.groups if isinstance(self._node, GroupedAttention) else self._groups():
             cells.append(group.cells)
             sees.append(group.sees + cell_count)
             groups.append((len(group.sees), len(group.cells)))

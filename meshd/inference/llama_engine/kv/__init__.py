@@ -1,4 +1,4 @@
 """A stage's KV cache: cell allocation, session state, and export and import for KV replication.
 
-Start at `interface`, then read `pool` and `states`.
+Start at `interface`, then read `paged_pool` and `states`.
 """

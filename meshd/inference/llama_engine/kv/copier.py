@@ -68,7 +68,7 @@ class LlamaCopier:
         planes = []
         for segment in self._segments.of(part):
             by_block = segment.kv.read(state.sequence, start, end)
-            planes += [memoryview(by_block[b].ravel() if b in by_block else b"") for b in segment.blocks.of(part)]
+            planes += [memoryview(by_block.get(block, b"")) for block in segment.blocks.of(part)]
         is_logged = part.end == state.layers.end and self._plan.row_bytes <= MAX_REPLICATED_ROW_BYTES
         log = state.log.read(start, end) if is_logged else None
         return StateRows(start, end - start, planes, memoryview(b"" if log is None else log.tobytes()))
@@ -87,7 +87,6 @@ class LlamaCopier:
         try:
             for rows in parts:
                 state.before_piece()
-                self._memory.make_space(rows.n)
                 for segment in self._segments.of(state.layers):
                     segment.kv.write(sequence, state.layers, rows, end)
                 if rows.log:

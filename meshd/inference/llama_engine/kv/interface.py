@@ -1,22 +1,24 @@
 """The interface of a segment's KV cache, which computes, shares, truncates and replicates sequences.
 
-    PlainKv      plain.py      Every token has a cell in llama.cpp's cache.
-    WindowedKv   windowed.py   Sliding-window layers keep only their window, in meshd's own cache.
+    PlainKv      plain.py      The layers keep only keys and values.
     ReorderedKv  recurrent.py  Some layers keep one recurrent state per sequence, which llama.cpp moves between cells.
     DeferringKv  deferring.py  meshd computes the graph, and draft tokens leave the recurrent state unchanged.
     SwappedKv    swapped.py    llama.cpp holds one sequence at a time.
 
 `variants.py` chooses the implementation, along with the stage's budget (`memory.py`) and session class (`states.py`).
-The data type is chosen independently (`value_types.py`). The stage assigns sequence ids, which are the same in all its
-segments. All implementations are single-threaded.
+Two things are chosen independently: the data type (`value_types.py`), and whether the keys and values are in meshd's
+blocks (`paged_pool.py`) or in llama.cpp's cells (`pool.py`). The stage assigns sequence ids, which are the same in all
+its segments. All implementations are single-threaded.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import ClassVar, Protocol
 
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
+from meshd.inference.llama_engine.kv.paged_pool import PagedPool
 from meshd.inference.llama_engine.kv.pool import Pool
 from meshd.inference.worker.copying_stage import Bytes, StateRows
 from meshd.vocabulary import LayerRange
@@ -29,7 +31,7 @@ class SegmentKv(Protocol):
     """
 
     skips_layers: ClassVar[bool]  # If true, a pass may skip the layers outside its range.
-    pool: Pool  # The stage's budget sets the size of this pool of KV cells.
+    pool: PagedPool | Pool
 
     @property
     def deferred_bytes(self) -> int:
@@ -67,7 +69,7 @@ class SegmentKv(Protocol):
         """
         ...
 
-    def read(self, sequence: int, start: int, end: int) -> dict[int, Array]:
+    def read(self, sequence: int, start: int, end: int) -> Mapping[int, Bytes]:
         """Return each layer's KV data for the positions ``[start, end)``, keyed by llama.cpp's block number.
 
         A sliding-window layer is omitted if it has already dropped any of those positions.

@@ -8,16 +8,18 @@ from __future__ import annotations
 import math
 import weakref
 from contextlib import suppress
-from typing import Protocol
+from typing import Protocol, cast
 
 from meshd.errors import Busy
 from meshd.inference.llama_engine.kv.boundary_log import LogStore
 from meshd.inference.llama_engine.kv.checkpoints import Sequences
+from meshd.inference.llama_engine.kv.paged_pool import PagedPool
 from meshd.inference.llama_engine.kv.pool import DROPPED_SEQUENCE, KV_CELL_GRANULARITY, PASS_ROWS
-from meshd.inference.llama_engine.kv.window_budget import WindowBudget
-from meshd.inference.llama_engine.kv.window_cache import WindowCache
+from meshd.inference.llama_engine.kv.sequence_tables import WindowTables
 from meshd.inference.llama_engine.segment import Segments
 from meshd.inference.llama_engine.stage_plan import StagePlan
+from meshd.inference.worker.kv.block_pool import BLOCK_TOKENS
+from meshd.inference.worker.kv.block_table import BlockStore
 from meshd.models.sizes.kv_budget import MAX_LOG_BYTES, RESERVED_CELLS, SlidingWindow, TokenCost
 from meshd.vocabulary import LayerRange
 
@@ -58,8 +60,16 @@ class KvMemory:
         The minimum charge is the budget divided by the session limit, so the budget also bounds the number of llama.cpp
         sequences in use.
         """
-        longest = self.cost.of(self._most_cells - RESERVED_CELLS)
-        return max(-(-self.cost.of(tokens) * self.kv_bytes // longest), self.kv_bytes // self.plan.sessions)
+        longest_bytes = self._bytes_of(self._longest)
+        return max(-(-self._bytes_of(tokens) * self.kv_bytes // longest_bytes), self.kv_bytes // self.plan.sessions)
+
+    @property
+    def _longest(self) -> int:
+        """The number of tokens in a session that is charged the whole budget."""
+        return self._most_cells - RESERVED_CELLS
+
+    def _bytes_of(self, tokens: int) -> int:
+        return self.cost.of(tokens)
 
     def shared_bytes(self, tokens: int, more: int) -> int:
         """Return how many bytes of the KV budget a session shares with a new session that reuses its prefix.
@@ -72,7 +82,7 @@ class KvMemory:
             return 0
         cost = self.cost
         common_bytes = cost.of(tokens) - tokens * cost.log_bytes - min(more, tokens, cost.kept) * cost.window_bytes
-        return max(0, common_bytes) * self.kv_bytes // cost.of(self._most_cells - RESERVED_CELLS)
+        return max(0, common_bytes) * self.kv_bytes // self._bytes_of(self._longest)
 
     def extra_log_bytes(self, layers: LayerRange, tokens: int) -> int:
         """Return the extra RAM that a session of ``tokens`` on ``layers`` needs for logging its output hidden states.
@@ -88,11 +98,22 @@ class KvMemory:
         self._sessions_with_logs.add(session)
 
     @property
+    def blocks(self) -> BlockStore | None:
+        """The store of a paged KV cache, or None."""
+        return None
+
+    def use_blocks(self, blocks: BlockStore) -> None:
+        """Make a paged KV cache that has no sessions continue with another store for the same layers."""
+
+    @property
     def pool_bytes(self) -> int:
         """The bytes allocated for sessions, whether they use them or not."""
-        cells = max(segment.kv.pool.cells for segment in self.segments)
-        states_bytes = self.plan.state_bytes + self.segments.first.kv.deferred_bytes
-        return states_bytes + self._full_cost.amortised(cells).lasting_bytes * cells + self._logs_bytes
+        cells = max(pool.cells for pool in self.segments.pools())
+        return self._states_bytes + self._full_cost.amortised(cells).lasting_bytes * cells + self._logs_bytes
+
+    @property
+    def _states_bytes(self) -> int:
+        return self.plan.state_bytes + self.segments.first.kv.deferred_bytes
 
     @property
     def checkpoint_bytes(self) -> int:
@@ -102,7 +123,7 @@ class KvMemory:
     def drop_checkpoints(self, *, marks: bool) -> None:
         """Free the sliding-window checkpoints that are not at a cache breakpoint.
 
-        If ``marks`` is true, also free checkpoints at cache breakpoints (`WindowCache.drop_marks`).
+        If ``marks`` is true, also free checkpoints at cache breakpoints (`WindowTables.drop_marks`).
         """
 
     def windows(self, _layers: LayerRange, /) -> dict[int, int]:
@@ -117,7 +138,7 @@ class KvMemory:
         self.segments.limit(self._most_cells)
         # Reset the memory lent to other engines. The worker's KV ledger will call `limit` again for the new budget.
         self._lent_cells = 0
-        self._divide_budget()
+        self._limit_pools()
         self.enforce_limit()
 
     def limit(self, limit_bytes: int, standby_bytes: int, /) -> None:
@@ -142,19 +163,19 @@ class KvMemory:
         cells = KV_CELL_GRANULARITY * -(-self._logs_bytes // (KV_CELL_GRANULARITY * self.cost.lasting_bytes))
         if cells != self._log_cells:
             self._log_cells = cells
-            self._divide_budget()
+            self._limit_pools()
             self.enforce_limit()
 
-    def make_space(self, rows: int) -> None:
-        """Prepare the KV cache for ``rows`` more tokens. This does nothing here, because a pool grows on demand."""
+    def require_space(self, _rows: int, /) -> None:
+        """Raise Busy if the budget has no space for tokens that the ledger has not reserved. A pool checks that itself."""
 
     def reserve(self, layers: LayerRange, tokens: int, have: int) -> None:
         """Make space in the KV pools for a session of ``tokens``, plus 25 % headroom.
 
         Growing later would stall decode, by 0.5 s at 4,096 cells with SmolLM2.
         """
-        for segment in self.segments.of(layers):
-            segment.kv.pool.expect(tokens + max(PASS_ROWS, tokens // 4) - have)
+        for pool in self.segments.pools(layers):
+            pool.expect(tokens + max(PASS_ROWS, tokens // 4) - have)
 
     def enforce_limit(self) -> None:
         """Shrink the pools that exceed a reduced budget, if their sessions now fit in it."""
@@ -166,7 +187,7 @@ class KvMemory:
             self._shrink_above(self._most_cells - self._log_cells - self._lent_cells)
 
     def _shrink_above(self, cells: int) -> None:
-        if any(segment.kv.pool.cells > cells for segment in self.segments):
+        if any(pool.cells > cells for pool in self.segments.pools()):
             with suppress(Busy):  # Shrinking is retried when the stage is next idle.
                 self.shrink()
 
@@ -174,8 +195,8 @@ class KvMemory:
         """Shrink the KV pools that are mostly unused. Raises Busy."""
         self.sequences.tidy()
         self.logs.trim()
-        for segment in self.segments:
-            segment.kv.pool.shrink()
+        for pool in self.segments.pools():
+            pool.shrink()
 
     @property
     def _logs_bytes(self) -> int:
@@ -185,42 +206,66 @@ class KvMemory:
     def _grains_in(self, charge_bytes: int) -> float:
         return self._most_cells * charge_bytes / (KV_CELL_GRANULARITY * max(1, self.kv_bytes))
 
-    def _divide_budget(self) -> None:
-        self._limit_pools()
-
     def _limit_pools(self) -> None:
-        for segment in self.segments:
-            segment.kv.pool.soft_limit = self._most_cells - self._log_cells - self._lent_cells - self._standby_cells
+        for pool in self.segments.pools():
+            pool.soft_limit = self._most_cells - self._log_cells - self._lent_cells - self._standby_cells
 
 
-class WindowMemory(KvMemory):
-    """The KV memory budget of a stage with sliding-window layers (`WindowedKv`).
+class PagedMemory(KvMemory):
+    """The KV memory budget of a stage with a paged cache, which has a single segment.
 
-    Those layers store their tokens in ``cache``, which shares the budget with the KV pool. Such a stage always has a
-    single segment.
+    Sessions are charged for whole blocks. The cache takes only the memory that they hold, so it needs no resizing.
     """
 
-    def __init__(
-        self, plan: StagePlan, segments: Segments, window: SlidingWindow, cache: WindowCache, kv_bytes: int
-    ) -> None:
-        cost = plan.cost.with_window(window.bytes_in(plan.layers), cache.span)
+    def __init__(self, plan: StagePlan, segments: Segments, pool: PagedPool, cost: TokenCost, kv_bytes: int) -> None:
         super().__init__(plan, segments, cost, kv_bytes)
-        self.window = window
-        self.cache = cache
-        self._limit_bytes = kv_bytes
-        self._budget = WindowBudget(segments.first.kv.pool, cache, self.cost, kv_bytes)
+        self._pool = pool
+
+    @property
+    def blocks(self) -> BlockStore:
+        return self._pool.store
+
+    def use_blocks(self, blocks: BlockStore) -> None:
+        self._pool.use_store(blocks)
+
+    def _bytes_of(self, tokens: int) -> int:
+        # The longest session is not rounded up, because the reserved cells cover the rest of its last block.
+        padded = max(tokens, min(tokens + -tokens % BLOCK_TOKENS, self._longest))
+        # A window that has begun to slide also starts within a block.
+        return self.cost.of(padded) + min(max(0, padded - self.cost.kept), BLOCK_TOKENS) * self.cost.window_bytes
+
+    def shared_bytes(self, tokens: int, more: int) -> int:
+        return super().shared_bytes(tokens - tokens % BLOCK_TOKENS, more + tokens % BLOCK_TOKENS)
 
     @property
     def pool_bytes(self) -> int:
-        return super().pool_bytes + self._budget.cache_bytes
+        return self._states_bytes + self._pool.nbytes + self.logs.ram_bytes
+
+    def require_space(self, rows: int, /) -> None:
+        self.sequences.tidy()
+        most_bytes = self._bytes_of(self._most_cells + -self._most_cells % BLOCK_TOKENS)
+        if self._pool.nbytes + rows * self.cost.of(1) > most_bytes:
+            raise Busy("full: no memory for the KV cache of more tokens")
+
+
+class WindowMemory(PagedMemory):
+    """The KV memory budget of a paged cache whose sliding-window layers keep only ``window``."""
+
+    def __init__(
+        self, plan: StagePlan, segments: Segments, pool: PagedPool, window: SlidingWindow, kv_bytes: int
+    ) -> None:
+        cost = plan.cost.with_window(window.bytes_in(plan.layers), window.span)
+        super().__init__(plan, segments, pool, cost, kv_bytes)
+        self.window = window
+
+    @property
+    def cache(self) -> WindowTables:
+        """The block tables of the sliding-window layers."""
+        return cast(WindowTables, self._pool.windows)
 
     @property
     def checkpoint_bytes(self) -> int:
-        self.sequences.tidy()
-        slots = self.cache.slots_before(self.cost.kept)
-        # This allows for the KV pool's size being rounded up.
-        rounding_bytes = KV_CELL_GRANULARITY * self.cost.lasting_bytes
-        return slots * self.cost.window_bytes + rounding_bytes if slots else 0
+        return self.cache.earlier_bytes(self.cost.kept)
 
     def drop_checkpoints(self, *, marks: bool) -> None:
         if marks:
@@ -230,28 +275,3 @@ class WindowMemory(KvMemory):
 
     def windows(self, layers: LayerRange, /) -> dict[int, int]:
         return {layer: self.window.span for layer in self.window.layers if layer in layers}
-
-    def make_space(self, rows: int) -> None:
-        self._budget.make_space(rows, min(rows, self.cost.kept))
-
-    def reserve(self, layers: LayerRange, tokens: int, have: int) -> None:
-        self._budget.make_space(tokens - have, max(0, min(tokens, self.cost.kept) - have))
-        super().reserve(layers, tokens, have)
-
-    def limit(self, limit_bytes: int, _standby_bytes: int, /) -> None:
-        """Apply the limit without reserving space for KV replication, because the window cache allocates on demand."""
-        self._limit_bytes = limit_bytes
-        super().limit(limit_bytes, 0)
-
-    def shrink_to_limit(self) -> None:
-        super().shrink_to_limit()
-        if self._lent_cells and self.pool_bytes > self._limit_bytes:
-            self._budget.shrink()
-
-    def shrink(self) -> None:
-        super().shrink()
-        self._budget.shrink()
-
-    def _divide_budget(self) -> None:
-        super()._divide_budget()
-        self._budget.resize(self.kv_bytes - self._logs_bytes, self.cost)

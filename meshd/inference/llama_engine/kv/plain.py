@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import cached_property, partial
+from typing import ClassVar
 
 import numpy as np
 
@@ -14,6 +15,7 @@ from meshd.inference.llama_engine.conformance.identity import unpinned_identity
 from meshd.inference.llama_engine.conformance.verdict import supports
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor
 from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
+from meshd.inference.llama_engine.graph.cache_access import UnsupportedAccess
 from meshd.inference.llama_engine.graph.cell_lists import CellLists, lacks_cell_list
 from meshd.inference.llama_engine.graph.nodes import block_of
 from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
@@ -21,6 +23,7 @@ from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.graph.top_k import StableTopK
 from meshd.inference.llama_engine.kv.inferred_format import RangeFormat
 from meshd.inference.llama_engine.kv.interface import SegmentKv
+from meshd.inference.llama_engine.kv.paged_pool import PagedPool, PagedShape
 from meshd.inference.llama_engine.kv.pool import DROPPED_SEQUENCE, PASS_ROWS, Pool, PoolShape
 from meshd.inference.llama_engine.kv.state_fields import SAMPLE_POSITIONS, StateSample, infer_fields, require
 from meshd.inference.llama_engine.kv.state_format import SAMPLE_POSITION, SequenceFormat
@@ -33,6 +36,7 @@ from meshd.models.gguf.architectures import (
     attention_span,
     cached_values,
     division_of,
+    quirks_of,
     recurrent_layers,
     windowed_layers,
 )
@@ -40,9 +44,10 @@ from meshd.vocabulary import LayerRange
 
 
 class PlainKv(SegmentKv):
-    """A KV cache in which every token has a cell in llama.cpp's own unified cache. Raises MemoryError."""
+    """A KV cache in meshd's blocks, or in llama.cpp's cells if the graph needs those. Raises MemoryError."""
 
     skips_layers = True
+    is_recurrent: ClassVar[bool] = False
 
     def __init__(self, blocks: SegmentBlocks, weights: SegmentWeights, settings: SegmentSettings) -> None:
         self._blocks = blocks
@@ -52,17 +57,34 @@ class PlainKv(SegmentKv):
         self._most_rows = weights.pass_rows
         self._most_outputs = weights.most_outputs
         self._passing = settings.sequences - 1  # KV data is imported and exported through this scratch sequence.
-        shape = PoolShape(
-            cell_bytes=self._cell_bytes(blocks.layout.blocks),
-            passing=self._passing,
-            attention_span=attention_span(settings.metadata),
-            recurrent=False,
-            before_growth=settings.before_growth,
-            after_resize=settings.after_resize,
-            fitting_cells=weights.fitting_cells,
-            first_cells=weights.first_cells,
+        self.pool = self._paged_pool() or self._new_pool(
+            PoolShape(
+                cell_bytes=settings.kv_type.bytes_of(max(1, cached_values(settings.metadata, blocks.layout.blocks))),
+                passing=self._passing,
+                attention_span=attention_span(settings.metadata),
+                recurrent=self.is_recurrent,
+                before_growth=settings.before_growth,
+                after_resize=settings.after_resize,
+                fitting_cells=weights.fitting_cells,
+                first_cells=weights.first_cells,
+            )
         )
-        self.pool = self._new_pool(shape)
+
+    def _paged_pool(self) -> PagedPool | None:
+        """Return a paged cache, or None if the settings or the model's graph rule one out."""
+        settings = self._settings
+        layers = self._blocks.layers
+        shape = PagedShape(
+            layers={block: layers.start + index for block, index in self._blocks.of(layers).items()},
+            passing=self._passing,
+            recurrent=self.is_recurrent,
+            window=settings.window,
+            prunes_rows=quirks_of(settings.metadata).prunes_rows,
+            before_growth=settings.before_growth,
+        )
+        with suppress(UnsupportedAccess):  # `calibration.py` warns about the fallback.
+            return PagedPool(self._new_context, shape) if settings.may_page else None
+        return None
 
     @property
     def deferred_bytes(self) -> int:
@@ -81,8 +103,9 @@ class PlainKv(SegmentKv):
     def run(self, what: Pass, part: GraphPart, rows: Array, wanted: list[bool]) -> Array:
         selected = self._select(what)
         try:
+            self.pool.begin(what, wanted)
             out = self.pool.context.run(selected, part, rows, wanted)
-            if out is None:
+            if out is None and isinstance(self.pool, Pool):
                 self.pool.make_space(len(rows))
                 out = self.pool.context.run(self._select(what), part, rows, wanted)
         finally:  # Even a failed pass may have allocated cells, which `forget` must be able to free.
@@ -103,9 +126,6 @@ class PlainKv(SegmentKv):
 
     def close(self) -> None:
         self.pool.context.close()
-
-    def _cell_bytes(self, layers: Iterable[int]) -> int:
-        return self._settings.kv_type.bytes_of(max(1, cached_values(self._settings.metadata, layers)))
 
     def _new_context(self, cells: int) -> Context:
         return self._weights.new_context(cells, self._context_maker(cells))
@@ -154,17 +174,23 @@ class PlainKv(SegmentKv):
     def sizes(self, block: int) -> tuple[int, int]:
         return self._format.widths.get(block, 0), self._format.snapshot_bytes.get(block, 0)
 
-    def read(self, sequence: int, start: int, end: int) -> dict[int, Array]:
-        return self._read_pool(sequence, start, end)
+    def read(self, sequence: int, start: int, end: int) -> Mapping[int, Bytes]:
+        if isinstance(self.pool, PagedPool):
+            return self.pool.read(sequence, start, end)
+        return {block: plane.ravel().data for block, plane in self._read_pool(sequence, start, end).items()}
 
     def snapshots(self, _sequence: int, _position: int, _holder: int, /) -> dict[int, Bytes]:
         return {}
 
     def write(self, sequence: int, layers: LayerRange, rows: StateRows, end: int) -> None:
         blocks = self._blocks.of(layers).items()
-        planes = {block: rows.planes[index] for block, index in blocks}
         snapshots = {block: rows.snapshots[index] for block, index in blocks}
-        data = self._format.join(rows.start, rows.n, planes, snapshots)
+        if isinstance(self.pool, PagedPool):
+            self.pool.write(sequence, layers.start, rows)
+            if self.is_recurrent and rows.start + rows.n == end:
+                self.pool.write_state(sequence, self._format.join(end - 1, 1, {}, snapshots))
+            return
+        data = self._format.join(rows.start, rows.n, {block: rows.planes[index] for block, index in blocks}, snapshots)
         if not self.pool.context.write_sequence(self._passing, data):
             self.pool.context.forget(self._passing)
             self.pool.make_space(end - rows.start)

@@ -1,4 +1,6 @@
-"""The pool of KV cache cells that a segment's sessions share, with its resizing and compaction.
+"""The pool of llama.cpp's KV cache cells that a segment's sessions share, with its resizing and compaction.
+
+It serves the graphs that cannot read meshd's blocks (`paged_pool.py`): those on GPUs, and those with indexers.
 
 Attention sums in cell order, so the cells of dropped tokens are not reused at once. Otherwise a session's next token
 could be placed before its earlier ones, which would change the rounding of all later results. A full pool is compacted
@@ -28,6 +30,7 @@ import numpy as np
 
 from meshd.errors import Busy, EngineFailed
 from meshd.inference.engine import PoolResize
+from meshd.inference.llama_engine.graph.passes import Pass
 from meshd.inference.llama_engine.library import Context
 from meshd.system import device
 from meshd.vocabulary import MB
@@ -117,6 +120,9 @@ class Pool:
     def live(self) -> int:
         """The number of KV cells that belong to at least one sequence."""
         return len(self._live())
+
+    def begin(self, what: Pass, wanted: Sequence[bool]) -> None:
+        """Prepare for a pass. This pool does nothing, because llama.cpp finds the cells."""
 
     def added(self, sequences: Sequence[int]) -> None:
         """Record that llama.cpp has appended one token per entry of ``sequences``, which may contain duplicates."""

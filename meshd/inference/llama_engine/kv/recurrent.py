@@ -7,7 +7,6 @@ from dataclasses import replace
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
 from meshd.inference.llama_engine.kv.plain import PlainKv
-from meshd.inference.llama_engine.kv.pool import Pool, PoolShape
 from meshd.inference.worker.copying_stage import Bytes
 
 
@@ -17,6 +16,7 @@ class RecurrentKv(PlainKv):
     # A pass cannot skip layers, because llama.cpp reorders all sessions' recurrent states as it runs each layer. A
     # skipped layer would keep the old order.
     skips_layers = False
+    is_recurrent = True
 
     def snapshots(self, _sequence: int, _position: int, holder: int, /) -> dict[int, Bytes]:
         form = self._format
@@ -25,9 +25,6 @@ class RecurrentKv(PlainKv):
         data = context.read_sequence(self._passing)
         context.forget(self._passing)
         return form.snapshots(data)
-
-    def _new_pool(self, shape: PoolShape) -> Pool:
-        return super()._new_pool(replace(shape, recurrent=True))
 
 
 class ReorderedKv(RecurrentKv):

@@ -68,6 +68,10 @@ class LlamaState:
         if self.layers.start > self._memory.plan.layers.start:
             self._memory.segments.entered = self.layers.start
 
+    def is_reserved(self, tokens: int) -> bool:
+        """Whether the worker's ledger has reserved the memory for ``tokens`` tokens."""
+        return tokens <= self._wanted
+
     def bytes_for(self, tokens: int) -> int:
         tokens = max(tokens, self._wanted)
         return self._memory.charge_for(tokens) + self._memory.extra_log_bytes(self.layers, tokens)

@@ -120,7 +120,7 @@ class SwappedKv(RecurrentKv):
 
     def _new_pool(self, shape: PoolShape) -> Pool:
         settings = self._settings
-        shape = replace(shape, attention_span=self._window, recurrent=True)
+        shape = replace(shape, attention_span=self._window)
         return SwappingPool(self._new_context, shape, settings.most_cells, settings.folder)
 
     def _context_maker(self, cells: int) -> partial[Context]:
@@ -138,13 +138,13 @@ class SwappedKv(RecurrentKv):
     def sizes(self, block: int) -> tuple[int, int]:
         return self._whole_format.widths[block], self._whole_format.snapshot_bytes[block]
 
-    def read(self, sequence: int, start: int, end: int) -> dict[int, Array]:
+    def read(self, sequence: int, start: int, end: int) -> dict[int, Bytes]:
         form = self._prepare_export()
         tokens = self.pool.length_of(sequence)
         data = self.pool.read_rows(sequence, form, form.plane_rows(tokens, start, end))
         planes = form.planes(data, tokens, start, end)
         ids_to_planes(self._ids[sequence][start:end], planes.values())
-        return planes
+        return {block: plane.ravel().data for block, plane in planes.items()}
 
     def snapshots(self, sequence: int, position: int, holder: int, /) -> dict[int, Bytes]:
         form = self._prepare_export()
@@ -172,8 +172,7 @@ class SwappedKv(RecurrentKv):
         data = self._whole_format.blank(0, end)
         for start in range(0, have, _MOVE_TOKENS):
             stop = min(have, start + _MOVE_TOKENS)
-            planes = {block: plane.ravel().data for block, plane in self.read(sequence, start, stop).items()}
-            self._whole_format.put_planes(data, end, start, stop, planes)
+            self._whole_format.put_planes(data, end, start, stop, self.read(sequence, start, stop))
         return data
 
     def _prepare_export(self) -> WholeFormat:

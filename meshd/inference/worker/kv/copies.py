@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Final, cast
 
@@ -10,9 +11,12 @@ from meshd.errors import NeedRows
 from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, MarkCopy, Restore, StorePiece
 from meshd.inference.worker.calls.messages import EndCopy, LackingMarks, Positions, WorkerConfig
 from meshd.inference.worker.copying_stage import CopyingStage, RecurrentStage
-from meshd.inference.worker.kv.copy_store import Copy, CopyStore
+from meshd.inference.worker.kv.block_table import BlockStore
+from meshd.inference.worker.kv.copy_store import CopyStore
+from meshd.inference.worker.kv.replica import Copy
 from meshd.inference.worker.kv.sessions import Sessions
 from meshd.inference.worker.kv.spool import spooled
+from meshd.inference.worker.stage import PooledStage
 from meshd.inference.worker.state import MarkableState, State, WindowedState
 from meshd.links.codec import Packed
 from meshd.links.interface import Message
@@ -26,16 +30,25 @@ KINDS: Final = frozenset(
 class WorkerCopies:
     """Handles a worker's KV replication calls, which `KINDS` lists.
 
-    A stage that runs from disk is on a node with little memory, so it reserves no space for holding both a replicated
-    KV cache and the restored session. If necessary, the restore goes through a temporary file.
+    In a stage with a paged KV cache, a restored session adopts the replicated blocks. Other stages copy them. One that
+    runs from disk is on a node with little memory, so it reserves no space for holding both, and copies through a
+    temporary file if necessary. ``blocks`` is the store that has outlasted the worker's sleep.
     """
 
-    def __init__(self, stage: CopyingStage, sessions: Sessions[State], config: WorkerConfig) -> None:
+    def __init__(
+        self, stage: CopyingStage, sessions: Sessions[State], config: WorkerConfig, blocks: BlockStore | None = None
+    ) -> None:
         self._stage = stage
         self._sessions = sessions
         self._ledger = sessions.ledger
         self._folder = Path(config.folder)
-        self.store = CopyStore(f"{config.digest} {stage.layout}", stage, sessions.ledger)
+        paged = stage if isinstance(stage, PooledStage) and stage.blocks else None
+        if paged and blocks:
+            paged.use_blocks(blocks)
+        self._adopts = paged is not None
+        self.store = CopyStore(
+            f"{config.digest} {stage.layout}", stage, self._ledger, paged.blocks if paged else blocks
+        )
 
     def is_safe_within_pass(self, message: Message) -> bool:
         """Whether a call can be served during a forward pass, because it reads only earlier positions or a saved snapshot."""
@@ -66,7 +79,7 @@ class WorkerCopies:
                 copy = self.store.copies[piece.session]
                 # Grow the KV pool in advance, so that it is ready for a failover.
                 if not (self._ledger.borrows or copy.is_passing):
-                    tokens = have - copy.planes[piece.layers.start].first
+                    tokens = have - copy.layers[piece.layers.start].first
                     self._ledger.expect(piece.layers, tokens, in_spare_time=True)
                 reply = Positions(have)
             case Restore.KIND:
@@ -137,15 +150,17 @@ class WorkerCopies:
             self._sessions.rename(ask.source, ask.session, ask.layers)
         kept = start if source is None else end if ask.move else 0
         failover = ask.source == ask.session
-        state = self._sessions.open(
-            ask.session,
-            ask.layers,
-            start=kept,
-            n=end - kept,
-            reserve_tokens=ask.reserve_tokens,
-            now=now,
-            failover=failover,
-        ).state
+        takes_over = self._adopts and failover and source is None
+        with self.store.handing_over(ask.source) if takes_over else nullcontext():
+            state = self._sessions.open(
+                ask.session,
+                ask.layers,
+                start=kept,
+                n=end - kept,
+                reserve_tokens=ask.reserve_tokens,
+                now=now,
+                failover=failover,
+            ).state
         if source is None and copy is not None:
             expected = max(end, ask.prompt_len) - start
             if self._ledger.pool_growth_evicts_replicas:

@@ -7,9 +7,13 @@ ledger evicts, always in the order of `_order`. These invariants hold after `set
 1. All accounts fit in the available space, unless the sessions alone exceed it. Sessions are limited only by the
    budget.
 2. Cached prompts fit their own limit. Except for live chats, they also stay out of the memory reserved for replication.
+
+A paged cache (`block_pool.py`) holds only what the accounts do, and needs no more than that. Other engines also need
+these:
+
 3. Replicated caches fit in addition to the pool, which holds sessions and cached prompts and does not shrink when they
    are freed.
-4. The largest active replicated cache can be restored to a session without evicting any active replicated cache.
+4. The largest active replicated cache can be copied to a session without evicting any active replicated cache.
    Otherwise it would be useless.
 
 This module does no I/O. Sizes are in bytes and times in seconds.
@@ -30,6 +34,7 @@ from meshd.errors import Busy
 from meshd.inference.misses import EvictionCause
 from meshd.inference.worker.kv.pool_limit import PoolDemand, PoolLimit
 from meshd.inference.worker.stage import PooledStage
+from meshd.models.sizes.kv_budget import kv_bytes_after_states
 from meshd.planning.node_memory import MIN_POOL_GROWTH, NO_RESERVE
 from meshd.vocabulary import LayerRange
 
@@ -122,7 +127,9 @@ class KvLedger:
         self.occupied_bytes = 0
         self.reserve = NO_RESERVE
         self.now = 0.0
-        self._pool = pool
+        self._stage = pool
+        self._is_paged = pool is not None and pool.blocks is not None
+        self._pool = None if self._is_paged else pool
         self._accounts: dict[Use, dict[Account, None]] = {use: {} for use in Use}
         self._cached: list[Account] | None = None  # The list sorted by age is memoised, because every step needs it.
         self._sums: Counter[Use] = Counter(dict.fromkeys(Use, 0))
@@ -180,22 +187,43 @@ class KvLedger:
         """
         space_bytes = self.budget_bytes if self.limit_bytes is None else self.limit_bytes
         if self._pool_limit:
-            space_bytes = min(self.budget_bytes, self._pool_limit.limit_bytes)
+            space_bytes = self._memory_for(min(self.budget_bytes, self._pool_limit.limit_bytes))
         elif reserved_bytes := self.reserve.beside(self.total(Use.SESSION)):
             space_bytes = min(space_bytes, self.budget_bytes - reserved_bytes)
         if self.borrows or space_bytes >= self.budget_bytes:
             return space_bytes
-        return max(space_bytes, min(self.budget_bytes, self.kept_bytes + self.total(Use.CHECKPOINTS)))
+        return max(space_bytes, min(self.budget_bytes, self._memory_for(self.kept_bytes + self.total(Use.CHECKPOINTS))))
 
     @property
     def free_bytes(self) -> int:
         """The available bytes that are not charged to any account."""
-        return self.space_bytes - self._sums.total() + self.total(Use.PASSING)
+        return self.space_bytes - self._charged_bytes
+
+    @property
+    def _charged_bytes(self) -> int:
+        return self._memory_for(self.total(Use.SESSION, *CACHED, Use.CHECKPOINTS)) + self.total(*COPIES)
+
+    @property
+    def _tokens_bytes(self) -> int:
+        """The part of the budget that is left for tokens beside the recurrent states of a paged cache.
+
+        Sessions and cached prompts are charged for a share of those states, but replicated caches are not. A spare's
+        states displace its cached weights instead.
+        """
+        fixed_bytes = self._stage.fixed_bytes if self._stage and self._is_paged and not self.borrows else 0
+        return max(1, kv_bytes_after_states(self.budget_bytes, fixed_bytes))
+
+    def _memory_for(self, charge_bytes: int) -> int:
+        """Return the memory that the recurrent states take together with sessions or prompts of ``charge_bytes``."""
+        budget_bytes = max(1, self.budget_bytes)
+        return budget_bytes + (charge_bytes - budget_bytes) * self._tokens_bytes // budget_bytes
 
     @property
     def held_bytes(self) -> int:
         """The bytes that the worker has allocated for KV."""
-        return self._pool.pool_bytes + self.total(*COPIES) if self._pool else self._sums.total()
+        if self._pool:
+            return self._pool.pool_bytes + self.total(*COPIES)
+        return self._charged_bytes + self.total(Use.PASSING)
 
     @property
     def kept_bytes(self) -> int:
@@ -283,8 +311,9 @@ class KvLedger:
 
     def _bytes_left_after_failover(self) -> int:
         """Return the bytes that would remain if the largest replicated session failed over to this worker."""
-        largest_bytes = 0 if self.borrows else max((each.size_bytes for each in self._of(Use.COPY)), default=0)
-        return self.space_bytes - self.total(Use.SESSION, Use.COPY) - largest_bytes
+        copied = () if self.borrows or self._is_paged else self._accounts[Use.COPY]
+        largest_bytes = max((each.size_bytes for each in copied), default=0)
+        return self.space_bytes - self._memory_for(self.total(Use.SESSION)) - self.total(Use.COPY) - largest_bytes
 
     # --- reservations -------------------------------------------------------------------------------------------------
 
@@ -320,7 +349,7 @@ class KvLedger:
         self._copied_at = self.now
 
         def lacking_bytes() -> int:
-            beside_chats = self.space_bytes - self.kept_bytes - self.total(Use.COPY)
+            beside_chats = self.space_bytes - self._memory_for(self.kept_bytes) - self.total(Use.COPY)
             return more_bytes - min(beside_chats, self._bytes_left_after_failover())
 
         self._evict(lacking_bytes, self._order(Use.COPY, gently=True), EvictionCause.COPY)
@@ -370,7 +399,7 @@ class KvLedger:
         The new reservation leaves space for them to double if possible, so that the KV pool's limit rarely changes.
         """
         enough = [size for size in self._standby_sizes(_POOL_SLACK[1]) if size >= running_bytes]
-        if enough and running_bytes > self._standby_bytes and not self.borrows:
+        if enough and running_bytes > self._standby_bytes and not (self.borrows or self._is_paged):
             self._standby_bytes = next((size for size in enough if size >= 2 * running_bytes), enough[-1])
 
     def _standby_sizes(self, slack: float) -> list[int]:
@@ -398,9 +427,9 @@ class KvLedger:
         ``before_prefill`` is set, because a prefill stalls them anyway.
         """
         self._measure_checkpoints()
-        if self._pool and self._pool_limit:
-            may_fall = before_prefill or not self.total(Use.SESSION)
-            self._pool_limit.update(self._demand_on(self._pool), self.now, may_fall=may_fall)
+        if self._stage and self._pool_limit:
+            may_fall = self._is_paged or before_prefill or not self.total(Use.SESSION)
+            self._pool_limit.update(self._demand_on(self._stage), self.now, may_fall=may_fall)
         if self._standby_bytes:
             sizes = self._standby_sizes(_POOL_SLACK[0]) if self.now < self._copied_at + LIVE_CHAT_TTL_S else []
             self._standby_bytes = min(self._standby_bytes, max(sizes, default=0))
@@ -417,6 +446,8 @@ class KvLedger:
         if self._pool:
             self._limit_pool(self._pool)
             self.fit_copies()
+        elif self._stage:
+            self._stage.limit_caches(self.space_bytes, 0, self.space_bytes - self.occupied_bytes - self.total(*COPIES))
 
     def _demand_on(self, pool: PooledStage) -> PoolDemand:
         return PoolDemand(
@@ -460,7 +491,7 @@ class KvLedger:
         self._measure_checkpoints()
         if self._checkpoints.size_bytes:
             self._evict(lambda: -self.free_bytes, self._order(), EvictionCause.SESSION)
-        if (pool := self._pool) and pool.checkpoint_places is not None and (chats := len(self._live_chats())):
+        if (pool := self._stage) and pool.checkpoint_places is not None and (chats := len(self._live_chats())):
             for account, loss in self._order(Use.CACHED, gently=True):
                 if pool.checkpoint_places < chats + _TURN_CHECKPOINTS:
                     self._take(account, loss, account.size_bytes, EvictionCause.LIMIT)
@@ -526,7 +557,8 @@ class KvLedger:
         is_first_turn = account.use is Use.CACHED and not (account.is_chat or account.is_side_request)
         if is_first_turn and why is EvictionCause.SESSION:
             self._count_one_off(account, min(missing_bytes, account.size_bytes))
-        if (left_bytes := account.give_up(loss, missing_bytes, why)) is None:
+        missing_charge = -(-missing_bytes * max(1, self.budget_bytes) // self._tokens_bytes)
+        if (left_bytes := account.give_up(loss, missing_charge, why)) is None:
             self.release(account)
         else:
             self.book(account, left_bytes)
@@ -546,9 +578,12 @@ class KvLedger:
             self._pool_limit.forget_chats()
 
     def _measure_checkpoints(self) -> None:
-        if self._pool and (size_bytes := self._pool.checkpoint_bytes) != self._checkpoints.size_bytes:
-            self.book(self._checkpoints, size_bytes)
+        """Free the KV of the states that have been dropped, and book the checkpoints that remain."""
+        if self._stage:
+            self._stage.reclaim()
+            if (size_bytes := self._stage.checkpoint_bytes) != self._checkpoints.size_bytes:
+                self.book(self._checkpoints, size_bytes)
 
     def _drop_checkpoints(self, loss: Loss, _missing_bytes: int, _why: EvictionCause) -> int:
-        cast(PooledStage, self._pool).drop_checkpoints(marks=loss is Loss.MARKS)
+        cast(PooledStage, self._stage).drop_checkpoints(marks=loss is Loss.MARKS)
         return 0  # The returned size is a placeholder, because the caller measures the checkpoints again.

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO
 
-from msgspec import msgpack
+from msgspec import msgpack, structs
 
 from meshd.errors import Busy
 from meshd.inference.worker.copying_stage import StateRows
@@ -23,7 +23,7 @@ def spooled(parts: Iterable[StateRows], folder: Path) -> Iterator[Iterator[State
     """
     try:
         with tempfile.TemporaryFile(dir=folder) as file:
-            written = [(file.write(data), zlib.crc32(data)) for data in map(msgpack.encode, parts)]
+            written = [(file.write(data), zlib.crc32(data)) for data in map(_encode, parts)]
             file.seek(0)
             yield _read(file, written)
     except OSError as error:
@@ -31,6 +31,10 @@ def spooled(parts: Iterable[StateRows], folder: Path) -> Iterator[Iterator[State
             f"no memory for a session beside its replicated KV cache, and {folder} takes "
             f"no temporary file ({error.strerror})"
         ) from error
+
+
+def _encode(rows: StateRows) -> bytes:
+    return msgpack.encode(structs.replace(rows, planes=list(rows.planes)))
 
 
 def _read(file: IO[bytes], written: Sequence[tuple[int, int]]) -> Iterator[StateRows]:

@@ -28,7 +28,7 @@ class Route:
     def __init__(self, stages, ranges=None):
         ranges = ranges or [stage.layers for stage in stages]
         self.hops = [
-            (stage, stage.state(layers), CopyStore(stage.layout, stage, KvLedger(256 * MB)))
+            (stage, stage.state(layers), CopyStore(stage.layout, stage, KvLedger(256 * MB), stage.blocks))
             for stage, layers in zip(stages, ranges, strict=True)
         ]
 

@@ -1,6 +1,6 @@
 """A real KV pool and its ledger share a budget with a spare, which keeps a copy of every request that fits."""
 
-from contextlib import closing
+from contextlib import closing, nullcontext
 
 import numpy as np
 import pytest
@@ -14,6 +14,7 @@ from meshd.inference.worker.state import most_tokens
 from meshd.planning.node_memory import KvUse, divide_kv
 from meshd.vocabulary import MB, LayerRange
 from tests.chain.copies.workers import Worker
+from tests.inference.llama.kv.cells import in_cells
 from tests.models.tiny_gguf import stored, tiny_gguf
 
 pytestmark = [pytest.mark.gguf, pytest.mark.slow]
@@ -23,10 +24,12 @@ BUDGET = 8 * MB
 BLOCK = 64
 
 
-@pytest.fixture
-def stage(tmp_path):
+@pytest.fixture(params=["blocks", "cells"])
+def stage(request, tmp_path):
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf"), tmp_path / "m")
-    with closing(LlamaStage(folder, LAYERS, threads=1, kv_bytes=BUDGET)) as made:
+    with in_cells() if request.param == "cells" else nullcontext():
+        made = LlamaStage(folder, LAYERS, threads=1, kv_bytes=BUDGET)
+    with closing(made):
         yield made
 
 

@@ -1,4 +1,4 @@
-"""The pool of KV cells is compacted and resized within its budget, and no session notices."""
+"""The pool of llama.cpp's KV cells is compacted and resized within its budget, and no session notices."""
 
 import errno
 from pathlib import Path
@@ -17,11 +17,18 @@ from meshd.models.sizes import kv_budget
 from meshd.models.sizes.kv_budget import kv_bytes_for
 from meshd.vocabulary import MB, LayerRange
 from tests.inference.llama.chain import PROMPT, Chain
+from tests.inference.llama.kv.cells import in_cells
 from tests.models.tiny_gguf import TOKENS, stored, tiny_gguf
 
 pytestmark = pytest.mark.gguf
 
 IDS = np.random.default_rng(7).integers(3, len(TOKENS), 700).tolist()
+
+
+@pytest.fixture
+def cells():
+    with in_cells():
+        yield
 
 
 def model(folder: Path, architecture="llama") -> Path:
@@ -30,6 +37,7 @@ def model(folder: Path, architecture="llama") -> Path:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("architecture", ["llama", "gemma2", "qwen35"])
+@pytest.mark.usefixtures("cells")
 def test_sessions_go_on_unchanged_while_their_cells_are_moved(tmp_path, monkeypatch, architecture):
     """Plain, with a sliding window, and with recurrent layers. Sessions interleave, and some share a prefix."""
     monkeypatch.setattr(pool, "_MOVE_BATCH_BYTES", 1)
@@ -58,6 +66,7 @@ def test_sessions_go_on_unchanged_while_their_cells_are_moved(tmp_path, monkeypa
     moved.close()
 
 
+@pytest.mark.usefixtures("cells")
 def test_one_session_fills_the_budget_and_there_is_never_a_second_pool(tmp_path, monkeypatch):
     folder, open_cells = model(tmp_path), []
 
@@ -86,6 +95,7 @@ def test_one_session_fills_the_budget_and_there_is_never_a_second_pool(tmp_path,
     chain.close()
 
 
+@pytest.mark.usefixtures("cells")
 def test_a_pool_that_has_filled_the_budget_gives_way_to_the_log_of_a_front_part(tmp_path):
     folder, front, ids = model(tmp_path), LayerRange(0, 1), np.array(IDS * 3)
     budget = kv_bytes_for(read_manifest(folder).spec, LayerRange(0, 6), 2000)
@@ -107,6 +117,7 @@ def test_a_pool_that_has_filled_the_budget_gives_way_to_the_log_of_a_front_part(
     stage.close()
 
 
+@pytest.mark.usefixtures("cells")
 def test_on_a_full_disk_the_pool_grows_in_memory_and_loses_no_session(tmp_path, monkeypatch, caplog):
     chain = Chain(model(tmp_path), 6, kv_bytes=8 * MB)
     first, second = chain.states(), chain.states()

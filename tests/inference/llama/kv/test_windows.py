@@ -14,7 +14,6 @@ from meshd.inference.engine import BeginCopy, Export, Exported, MarkCopy, Restor
 from meshd.inference.llama_engine import stage as stages
 from meshd.inference.llama_engine import stage_plan
 from meshd.inference.llama_engine.calibration import calibrate
-from meshd.inference.llama_engine.kv import window_cache
 from meshd.inference.worker.kv.ledger import Account, KvLedger, Use
 from meshd.inference.worker.stage import Item
 from meshd.inference.worker.state import most_tokens
@@ -23,6 +22,7 @@ from meshd.models.formats.spec import with_session_memory
 from meshd.models.sizes.kv_budget import REWIND_TOKENS, kv_bytes_for, tokens_held
 from meshd.vocabulary import MB, LayerRange
 from tests.chain.copies.workers import IDS, Worker
+from tests.inference.llama.kv.cells import in_cells
 from tests.models.tiny_gguf import stored, tiny_gguf
 
 pytestmark = pytest.mark.gguf
@@ -42,7 +42,7 @@ class Model:
 
     def full_size(self, layers=WHOLE):
         """As released nodes and GPUs keep their cache."""
-        with mock.patch.object(stage_plan, "window_of", return_value=None):
+        with mock.patch.object(stage_plan, "window_of", return_value=None), in_cells():
             return self.stage(layers)
 
 
@@ -67,8 +67,7 @@ def read(stage, state, ids, prompt=PROMPT):
     ("architecture", "more"),
     [("gemma3", {}), pytest.param("gpt-oss", {}, marks=pytest.mark.soak), ("gemma4", {"shared_kv": 3})],
 )
-def test_sessions_that_fork_go_back_and_share_batches_in_a_tight_budget(model_of, monkeypatch, architecture, more):
-    monkeypatch.setattr(window_cache, "_INITIAL_SLOTS", 64)
+def test_sessions_that_fork_go_back_and_share_batches_in_a_tight_budget(model_of, architecture, more):
     model, dice = model_of(architecture, **more), random.Random(architecture)
     full, budget = model.full_size(), 3 * kv_bytes_for(model.spec, WHOLE, END)
     texts = [IDS[:END], np.concatenate([IDS[:600], IDS[2000 : 1400 + END]])]
