@@ -22,6 +22,7 @@ SHAPES = {
     "wide-draft": {"layers": 1, "hidden": 4096, "feed": 256, "vocab": 2048},
     "1B": {"layers": 16, "hidden": 2048, "feed": 8192},
     "8B": {"layers": 32, "hidden": 4096, "feed": 14336, "tied": False},
+    "8B-cache": {"layers": 32, "hidden": 256, "feed": 256, "vocab": 2048, "heads": KV_HEADS, "context": 131072},
     "16B": {"layers": 48, "hidden": 5120, "feed": 15360, "tied": False},
 }
 
@@ -35,25 +36,40 @@ def random_gguf(folder: Path, shape: str) -> Path:
 
 
 def write_random_gguf(
-    path: Path, layers: int = 28, *, hidden: int = 3072, feed: int = 8192, tied: bool = True, vocab: int = VOCAB
+    path: Path,
+    layers: int = 28,
+    *,
+    hidden: int = 3072,
+    feed: int = 8192,
+    tied: bool = True,
+    vocab: int = VOCAB,
+    heads: int = 0,
+    context: int = 8192,
 ) -> Path:
     """Write it. The defaults are the shape of Llama 3.2 3B: 1.8 GB."""
+    heads = heads or hidden // HEAD
     rng = np.random.default_rng(1)
     values, size = gguf.GGML_QUANT_SIZES[KIND]
     stock = rng.integers(0, 256, (_STOCK_BYTES // size, size), np.uint8)
     stock[:, :4] = _SCALES.view(np.uint8)
     writer = gguf.GGUFWriter(path, "llama")
     writer.add_block_count(layers)
-    writer.add_context_length(8192)
+    writer.add_context_length(context)
     writer.add_embedding_length(hidden)
     writer.add_feed_forward_length(feed)
-    writer.add_head_count(hidden // HEAD)
+    writer.add_head_count(heads)
+    writer.add_key_length(HEAD)
+    writer.add_value_length(HEAD)
     writer.add_head_count_kv(KV_HEADS)
     writer.add_layer_norm_rms_eps(1e-5)
     writer.add_rope_freq_base(500000.0)
     writer.add_file_type(gguf.LlamaFileType.MOSTLY_Q4_K_M)
     add_tokenizer(writer, vocab)
-    shapes = [*_shapes(layers, hidden, feed, vocab), *([] if tied else [("output.weight", (vocab, hidden))])]
+    writer.add_chat_template("{% for message in messages %}{{ message.content }}{% endfor %}")
+    shapes = [
+        *_shapes(layers, hidden, feed, vocab, heads * HEAD),
+        *([] if tied else [("output.weight", (vocab, hidden))]),
+    ]
     for name, (*rows, columns) in shapes:
         if rows:
             writer.add_tensor_info(
@@ -76,14 +92,15 @@ def write_random_gguf(
     return path
 
 
-def _shapes(layers: int, hidden: int, feed: int, vocab: int) -> Iterator[tuple[str, tuple[int, ...]]]:
+def _shapes(layers: int, hidden: int, feed: int, vocab: int, queries: int) -> Iterator[tuple[str, tuple[int, ...]]]:
     keys = HEAD * KV_HEADS
     yield "token_embd.weight", (vocab, hidden)
     for layer in range(layers):
         yield f"blk.{layer}.attn_norm.weight", (hidden,)
         yield f"blk.{layer}.ffn_norm.weight", (hidden,)
-        for name, rows in (("attn_q", hidden), ("attn_k", keys), ("attn_v", keys), ("attn_output", hidden)):
+        for name, rows in (("attn_q", queries), ("attn_k", keys), ("attn_v", keys)):
             yield f"blk.{layer}.{name}.weight", (rows, hidden)
+        yield f"blk.{layer}.attn_output.weight", (hidden, queries)
         for name in ("ffn_gate", "ffn_up"):
             yield f"blk.{layer}.{name}.weight", (feed, hidden)
         yield f"blk.{layer}.ffn_down.weight", (hidden, feed)
@@ -101,6 +118,11 @@ def add_tokenizer(writer: gguf.GGUFWriter, size: int = VOCAB) -> int:
     writer.add_bos_token_id(0)
     writer.add_eos_token_id(1)
     return size
+
+
+def letter_id(letter: str) -> int:
+    """Return the token id of a printable ASCII character in that tokenizer."""
+    return 256 + ord(letter) - ord("!")
 
 
 def _vocabulary(size: int) -> tuple[list[str], list[str]]:

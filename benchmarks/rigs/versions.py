@@ -2,11 +2,14 @@
 
 import subprocess
 import tempfile
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
 from benchmarks.rigs.gguf_file import FOLDER, pulled
+from benchmarks.rigs.llama_server import wait_for
+from meshd.cli.local_room import LocalRoom
 from meshd.system.python import module_command
 from tests.released.checkout import ROOT, code_from, export
 
@@ -39,6 +42,16 @@ def release(commit):
     with code_from(code):
         subprocess.run(module_command("meshd.install.kernels", "best"), check=True)
     return Version("release", code, state)
+
+
+@contextmanager
+def node_of(version, file, *flags):
+    """Yield the URL of a ready node that serves the GGUF ``file``."""
+    model = version.pulled(file)
+    with LocalRoom(model.name, store=model.path.parent) as room:
+        with code_from(version.code):
+            node = room.add("n1", *flags)
+        yield wait_for(node.url, "/readyz")
 
 
 def in_turns(subjects, round_number):

@@ -32,7 +32,7 @@ from benchmarks.rigs import llama_server, ollama_server
 from benchmarks.rigs.askers import Streamed
 from benchmarks.rigs.gguf_file import FOLDER, pulled, quantised, smollm2
 from benchmarks.rigs.random_experts import random_experts
-from meshd.cli.local_room import LocalRoom
+from benchmarks.rigs.versions import CURRENT, node_of
 
 MODELS = os.environ.get("SERVER_MODELS", "1.7B-Q4_K_M,360M-Q8_0,experts").split(",")
 PARTS = os.environ.get("SERVER_PARTS", "speed,sampling,cold,start,drafts,turns,long").split(",")
@@ -89,13 +89,13 @@ def file_of(name):
 
 class Bench:
     def __init__(self, file):
-        self.file, self.model = file, pulled(file)
+        self.file, self.model = file, CURRENT.pulled(file)
         self.row = partial(Recorder("server").row, model=self.model.name)
 
     @contextmanager
     def node(self):
-        with LocalRoom(self.model.name, store=self.model.path.parent) as room:
-            yield partial(chat, llama_server.wait_for(room.add("n1").url, "/readyz"))
+        with node_of(CURRENT, self.file) as url:
+            yield partial(chat, url)
 
     @contextmanager
     def server(self, *flags):

@@ -11,33 +11,20 @@ tools and everyday questions. The nodes take turns, and must give the same text.
 import os
 import statistics
 import tempfile
-from contextlib import contextmanager
 from pathlib import Path
 
 from benchmarks import Recorder, ratio_fields
-from benchmarks.rigs.llama_server import wait_for
-from benchmarks.rigs.versions import CURRENT, in_turns, release
+from benchmarks.rigs.versions import CURRENT, in_turns, node_of, release
 from benchmarks.speed.agents import as_chat, recorded
 from benchmarks.speed.server import PROSE, chat, decode_speed
-from meshd.cli.local_room import LocalRoom
 from tests.devices.supplies.trained_models import granite
-from tests.released.checkout import SEVENTH_RELEASE, code_from
+from tests.released.checkout import SEVENTH_RELEASE
 
 AGENT = os.environ.get("TOOL_TEXT_AGENT", "opencode")
 ROUNDS = int(os.environ.get("TOOL_TEXT_ROUNDS", "10"))
 TOKENS = 64
 MIN_CHUNKS = 8  # A response with fewer chunks of text is a tool call, or too short to time.
 TEMPERATURES = (0.0, 0.7)
-
-
-@contextmanager
-def node_of(version, file):
-    """Yield the URL of a ready node."""
-    model = version.pulled(file)
-    with LocalRoom(model.name, store=model.path.parent) as room:
-        with code_from(version.code):
-            node = room.add("n1")
-        yield wait_for(node.url, "/readyz")
 
 
 def measure(urls, tools, temperature):

@@ -69,6 +69,11 @@ def _write(path, cache):
         return tiny_gguf(path, layers=4, tied=False, endless=True, template=CHATML)
     if path.stem == "embedder":
         return bert_gguf(path, pooling=1)
+    return write_chat_model(path, cache)
+
+
+def write_chat_model(path, cache):
+    """Write the model with one of the kinds of cache in `history.CACHES`, and return its path."""
     family, fields = _SHAPES[cache]
     return write_resized(family, path, **_COMMON | fields)
 
