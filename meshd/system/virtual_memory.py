@@ -10,6 +10,7 @@ from typing import Final
 
 _ADDRESS, _SIZE, _INT = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int
 _PAGE: Final = mmap.PAGESIZE
+_HUGE_PAGE: Final = 2 << 20
 
 if sys.platform == "win32":
     _MEM_COMMIT, _MEM_RESERVE, _MEM_DECOMMIT, _MEM_RELEASE = 0x1000, 0x2000, 0x4000, 0x8000
@@ -81,14 +82,26 @@ class Reservation:
     address = 0  # This is 0 while nothing is reserved.
 
     def __init__(self, size: int) -> None:
-        self._size = size
-        self.address = _reserve(size)
+        self._size = size + _HUGE_PAGE
+        self._base = _reserve(self._size)
+        self.address = self._base + -self._base % _HUGE_PAGE
         self.view = memoryview((ctypes.c_char * size).from_address(self.address)).cast("B")
 
     def commit(self, start: int, end: int) -> None:
         """Make the bytes ``[start, end)`` accessible."""
         start -= start % _PAGE
         _commit(self.address + start, end - start)
+
+    def use_huge_pages(self, start: int, end: int) -> None:
+        """Back a committed but unwritten range with huge pages now, as far as whole ones fit and Linux has any."""
+        start += -start % _HUGE_PAGE
+        end -= end % _HUGE_PAGE
+        if sys.platform == "linux" and start < end:
+            _libc.madvise(self.address + start, end - start, mmap.MADV_HUGEPAGE)
+            for first in range(start, end, _HUGE_PAGE):
+                self.view[first] = 0
+            # The pages stay huge, and the range merges with its neighbours again. Linux limits the number of ranges.
+            _libc.madvise(self.address + start, end - start, mmap.MADV_NOHUGEPAGE)
 
     def decommit(self, start: int, end: int) -> None:
         """Return the whole pages within ``[start, end)`` to the system. Their contents are lost."""
@@ -99,6 +112,6 @@ class Reservation:
             _decommit(self.address + start, end - start)
 
     def __del__(self) -> None:
-        address, self.address = self.address, 0
-        if address:
-            _release(address, self._size)
+        if self.address:
+            self.address = 0
+            _release(self._base, self._size)

@@ -65,6 +65,8 @@ class Block:
 
     def include(self, layers: frozenset[int]) -> None:
         """Record that ``layers`` are about to be written."""
+        if not self.layers and layers == self._pool.layers:
+            self._pool.populate(self.number)
         if not layers <= self.layers:
             self.layers = self.layers | layers if self.layers else layers
             self.nbytes = self._pool.block_bytes(self.layers)
@@ -134,6 +136,15 @@ class BlockPool:
         except OSError as error:
             raise Busy(f"full: no memory for the KV cache of more tokens ({error.strerror})") from error
         return block
+
+    def populate(self, number: int) -> None:
+        """Give huge pages to a new block whose layers will all be written.
+
+        Attention reads only a few kilobytes of each block at a time. With small pages, it is 5 % slower on a long context.
+        """
+        for size, memory in self._memory.items():
+            first = number * self.block_cells
+            memory.use_huge_pages(first * size, (first + self._cells[size]) * size)
 
     def free(self, number: int) -> None:
         """Return a block's memory to the system. Only `Block` calls this, perhaps from a garbage collection."""
