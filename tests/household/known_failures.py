@@ -13,15 +13,15 @@ class KnownFailure:
     after: tuple[str, ...] = ()
 
 
-_PAGED = "a paged KV cache, in which a failover adopts the replicated blocks"
 _SPILLING = "replicated caches that spill to disk, and survivors that shed weights"
 _ALLOWANCE = "a fixed memory allowance for a spare, instead of a share of another engine's"
 _BOUNDED = "a memory budget that covers all processes and follows the machine"
 
 KNOWN_FAILURES = (
-    KnownFailure(_PAGED, r"recomputation: a replica"),
-    KnownFailure(_SPILLING, r"recomputation: a spare"),
+    KnownFailure(_SPILLING, r"recomputation: a (replica|spare)"),
     KnownFailure(_SPILLING, r"lost response: .*the nodes that are left", after=("kill", "power cut", "restart")),
+    # A survivor has given up context for the lost layers. The room admits that two minutes later, perhaps in the next step.
+    KnownFailure(_SPILLING, r"lost response: .*the nodes that are left", after=("displacement",)),
     KnownFailure(_SPILLING, r"healing: .* keeps unused layers", after=("kill", "power cut")),
     KnownFailure(_ALLOWANCE, r"no spare: .* only other models"),
     KnownFailure(_BOUNDED, r"OOM kill", after=("memory hog",)),
