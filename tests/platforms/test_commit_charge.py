@@ -9,18 +9,13 @@ import pytest
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.inference.llama_engine.kernels import packed
-from meshd.inference.llama_engine.kv import window_cache
 from meshd.inference.llama_engine.weights import loading
 
 pytestmark = pytest.mark.gguf
 SIZE = 8 << 20
 
 
-@pytest.mark.parametrize(
-    "allocate",
-    [packed.lazy_zeros, loading._unbacked, lambda size: window_cache._lazy_zeros((2, size // 256, 128))],
-    ids=["packed weights", "stand-ins", "sliding windows"],
-)
+@pytest.mark.parametrize("allocate", [packed.lazy_zeros, loading._unbacked], ids=["packed weights", "stand-ins"])
 def test_memory_is_committed_once_and_counts_as_the_nodes_own(monkeypatch, allocate):
     def mapping(file, size, access=mmap.ACCESS_WRITE, plain=mmap.mmap):
         shared.append(size)

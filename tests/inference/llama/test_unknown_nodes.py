@@ -117,7 +117,7 @@ def test_a_model_with_unknown_nodes_runs_and_warns(
         assert np.linalg.norm(logits(stage, 64, PROMPT) - wanted) < 0.01 * np.linalg.norm(wanted)
 
 
-def test_the_window_cache_is_not_used_if_only_prefill_has_unknown_attention(tmp_path, monkeypatch):
+def test_windows_keep_all_tokens_if_only_prefill_has_unknown_attention(tmp_path, monkeypatch):
     change_graphs(monkeypatch, "FLASH_ATTN_EXT", add_operand, lambda node: node.ne[2] > 32)
     with whole(tiny(tmp_path, "gemma3"), None) as stage:
         assert not stage.windows(stage.layers)
