@@ -1,4 +1,4 @@
-"""A head-major KV cache, in which each head's keys (and values) are contiguous in memory.
+"""A head-major layout for llama.cpp's KV pool, in which each head's keys (and values) are contiguous in memory.
 
 llama.cpp stores all heads of a token together. Its CPU flash attention reads one head across all tokens, so it takes a
 few bytes from each page and stalls on memory every time. With a head-major layout the same kernel reads sequentially,
