@@ -113,6 +113,7 @@ class PagedGraph(NodeRule):
         value, row, *_ = given.nb
         by_head = given.reshaped((width, given.ne[1], cache.heads.number, 1), (value, row, value * width, 0))
         targets = self._targets.setdefault(paged.pool_of(cache), GgmlTensor(type=I32))
+        point_at(targets, np.zeros((1, 1, 1, given.ne[1]), np.int32))  # The choice of a kernel depends on this shape.
         written = node.with_sources({0: by_head, 1: targets})
         blocks = paged.in_blocks(node, width)
         written.ne[:], written.nb[:], written.data = blocks.ne, blocks.nb, blocks.data
