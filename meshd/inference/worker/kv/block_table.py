@@ -58,12 +58,12 @@ class BlockTable:
                 width = self.pool.widths[layer]
                 self.pool.write(self.blocks[index], layer, tokens, plane[first * width : (first + len(tokens)) * width])
 
-    def read(self, layer: int, start: int, end: int) -> bytes:
-        """Return a copy of one layer's keys and values for the positions ``[start, end)``."""
+    def read(self, layer: int, start: int, end: int) -> bytearray:
+        """Return a writable copy of one layer's keys and values for the positions ``[start, end)``."""
         cells: list[bytes | memoryview] = []
         for index, tokens in _pieces(start, end):
             cells += self.pool.read(self.blocks[index], layer, tokens)
-        return b"".join(cells)
+        return bytearray().join(cells)
 
     def adopt(self, source: BlockTable, layers: frozenset[int], start: int, end: int) -> None:
         """Take over what ``source`` holds of the positions ``[start, end)`` in ``layers``, by sharing its blocks.
