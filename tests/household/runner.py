@@ -55,7 +55,7 @@ class Runner:
         self._chats = defaultdict(list)
         self._models = {CHAT}
         self._disturbances = []  # These kinds have occurred in the current step.
-        self._is_displaced = False  # If true, one survivor holds the whole chat model, and the others only other models.
+        self._is_displaced = False  # This records the last result of `checks.displaced_spares`.
         self._context = 0  # The room advertised this context when it was last healthy.
         self._began = time.monotonic()
         self._outcome = Outcome()

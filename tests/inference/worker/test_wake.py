@@ -41,7 +41,7 @@ def wake(monkeypatch):
         monkeypatch.setattr(sleep, "time", Mock(monotonic=lambda: seen.seconds, perf_counter=float))
         monkeypatch.setattr(sleep, "read_manifest", lambda _folder: SimpleNamespace(spec=SPEC))
         kept = sleep.RetainedKv(BUDGET, free_bytes, 0, {})
-        sleeper = sleep.Sleeper(Mock(), WorkerConfig("", LAYERS), Mock(layout=""), kept)
+        sleeper = sleep.Sleeper(Mock(windows=lambda _layers: {}), WorkerConfig("", LAYERS), Mock(layout=""), kept)
         seen.left = sleeper.sleep(Mock(take=take, is_quiet=False), seen.vitals)
         return seen
 

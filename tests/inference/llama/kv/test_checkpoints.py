@@ -79,13 +79,16 @@ def test_later_turns_begin_where_they_part_from_the_history(stage):
 
 @pytest.mark.parametrize("own_graphs", [True, False])
 def test_checkpoints_outlast_other_sessions_compaction_and_a_new_pool(stage):
+    """A paged cache is neither resized nor compacted, but its context is replaced for a larger pass."""
+    in_blocks = (lambda pool: pool.renew(1024), lambda pool: pool.renew(1))
+    in_cells = (lambda pool: pool._resize(1024), lambda pool: pool.make_space(1))
     state, schedule = stage.state(ALL), Schedule(200)
     truth = compute(stage, state, IDS[:204], schedule)
     others = [stage.state(ALL) for _ in range(3)]
     for at in range(62, 67):
         start = 0 if at == 62 else at - 1
         stage.step(ALL, [Item(other, start, at - start, 1, 62, IDS[start:at]) for other in others], logits=True)
-    for position, disturb in ((203, lambda pool: pool._resize(1024)), (130, lambda pool: pool.make_space(1))):
+    for position, disturb in zip((203, 130), in_blocks if stage.blocks else in_cells, strict=True):
         others.pop().truncate(64)
         for segment in stage._segments:
             disturb(segment.kv.pool)

@@ -17,7 +17,7 @@ from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.worker.stage import Item
 from meshd.models.formats.manifest import read_manifest
 from meshd.vocabulary import MB, LayerRange
-from tests.inference.llama.exactness import copy_of
+from tests.inference.llama.exactness import copy_of, enlarge
 from tests.models.library_ggufs import library_ggufs
 from tests.models.tiny_gguf import stored, tiny_gguf
 
@@ -103,7 +103,7 @@ def assert_guesses_change_nothing(stage, cut):
         for each, logits in rows.items():
             each.check(logits)
         if turn == 10:
-            pool._resize(2 * pool.cells)
+            enlarge(pool)
 
 
 @pytest.mark.slow

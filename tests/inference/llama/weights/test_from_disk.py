@@ -1,5 +1,7 @@
 """Stages whose weights stay on the disk give the bits that they give from memory, and never compute with a damaged byte."""
 
+from contextlib import closing
+
 import numpy as np
 import pytest
 
@@ -18,6 +20,7 @@ from meshd.models.formats.spec import open_folder
 from meshd.models.gguf.architectures import PLANNED_STATES, state_bytes
 from meshd.models.storage import repair_log
 from meshd.vocabulary import MB, LayerRange
+from tests.inference.llama.kv.cells import in_cells
 from tests.inference.llama.weights.damage import IDS, PROMPT, flip
 from tests.models.real_shapes import FAMILIES, files, write_narrow
 from tests.models.tiny_gguf import stored, tiny_gguf
@@ -179,14 +182,17 @@ def test_a_bit_that_flips_later_ends_the_worker_and_is_logged_for_repair(tmp_pat
 
 
 def test_it_wakes_with_the_smallest_pool(tmp_path, kernels):
-    stage = from_disk(stored(tiny_gguf(tmp_path / "tiny.gguf"), tmp_path / "m"), FRONT, kernels)
-    assert stage.memory.segments.first.kv.pool.cells == 256
-    stage.close()
+    folder = stored(tiny_gguf(tmp_path / "tiny.gguf"), tmp_path / "m")
+    with closing(from_disk(folder, FRONT, kernels)) as paged:
+        assert paged.memory.segments.first.kv.pool.nbytes == 0
+    with in_cells(), closing(from_disk(folder, FRONT, kernels)) as stage:
+        assert stage.memory.segments.first.kv.pool.cells == 256
 
 
 def test_recurrent_states_are_not_lent_out_of_the_cells_of_a_session(tmp_path, kernels):
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", "qwen35moe"), tmp_path / "m")
-    stage = LlamaStage(folder, FRONT, threads=1, kv_bytes=8 * MB, kernels=kernels)
+    with in_cells():
+        stage = LlamaStage(folder, FRONT, threads=1, kv_bytes=8 * MB, kernels=kernels)
     stage.limit_caches(stage.state(FRONT).bytes_for(2500), 0, 0)
     pool = stage.memory.segments.first.kv.pool
     assert pool.soft_limit >= 2500
