@@ -1,6 +1,7 @@
 """The invariants that need a running room. Each function returns what is still wrong, or "" once nothing is."""
 
 import time
+from itertools import pairwise
 from pathlib import Path
 
 from meshd.planning.settings import ElectionSettings
@@ -96,9 +97,22 @@ def lost_context(home, before):
     return "; ".join((f"{device.name} advertises a context of {context} instead of {before}", *causes))
 
 
+def _moves(device):
+    """Return the events in which a node has taken layers of the chat model."""
+    stages = (event for event in device.node.events() if event["ev"] == "stage")
+    return [event for event in stages if "beside" in event and event["model"] == CHAT]
+
+
+def has_taken_over(device):
+    """Return whether a node has widened its range to close a gap, and still holds that range."""
+    moves = [(LayerRange(*move["layers"]), move["why"]) for move in _moves(device)]
+    widened = (now for (before, _), (now, why) in pairwise(moves) if why == "gap" and len(now) > len(before))
+    return any(moves[-1][0].covers(layers) for layers in widened)
+
+
 def _has_narrowed(device):
     """Return whether a node's last move only gave up a part of its range, which frees no memory."""
-    moves = [event for event in device.node.events() if event["ev"] == "stage" and "beside" in event]
+    moves = _moves(device)
     if len(moves) < 2 or not moves[-1]["beside"]:
         return False
     before, now = (LayerRange(*move["layers"]) for move in moves[-2:])

@@ -46,9 +46,11 @@ def judge_response(request, response, expected, circumstances):
     """Return how a response violates an invariant, or None. ``expected`` is a lone node's response."""
     received = f"{request.label} got {len(response.text)} of {len(expected.text)} characters"
     fits = request.tokens <= circumstances.context
-    if not expected.text.startswith(response.text):
+    # As in Ollama, a chat that no longer fits loses its oldest turns, and so gets another response.
+    is_truncated = request.api == "ollama" and not fits
+    if not (is_truncated or expected.text.startswith(response.text)):
         return Violation("wrong tokens", f"{request.label} got {response.text!r}, not {expected.text!r}")
-    if response.logprobs != expected.logprobs[: len(response.logprobs)]:
+    if not is_truncated and response.logprobs != expected.logprobs[: len(response.logprobs)]:
         return Violation("wrong tokens", f"{request.label} got other log probabilities than from a lone node")
     if response.status == 400:
         return Violation("false 400", f"{received}: {response.error}") if fits else None

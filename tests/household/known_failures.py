@@ -21,7 +21,8 @@ KNOWN_FAILURES = (
     KnownFailure(_SPILLING, r"recomputation: a (replica|spare)"),
     KnownFailure(_SPILLING, r"lost response: .*the nodes that are left", after=("kill", "power cut", "restart")),
     # A survivor has given up context for the lost layers. The room admits that two minutes later, perhaps in the next step.
-    KnownFailure(_SPILLING, r"lost response: .*the nodes that are left", after=("displacement",)),
+    KnownFailure(_SPILLING, r"lost response: .*the nodes that are left", after=("takeover",)),
+    KnownFailure(_SPILLING, r"healing: .* advertises a context of", after=("takeover",)),
     KnownFailure(_SPILLING, r"healing: .* keeps unused layers", after=("kill", "power cut")),
     KnownFailure(_ALLOWANCE, r"no spare: .* only other models"),
     KnownFailure(_BOUNDED, r"OOM kill", after=("memory hog",)),

@@ -55,7 +55,6 @@ class Runner:
         self._chats = defaultdict(list)
         self._models = {CHAT}
         self._disturbances = []  # These kinds have occurred in the current step.
-        self._is_displaced = False  # This records the last result of `checks.displaced_spares`.
         self._context = 0  # The room advertised this context when it was last healthy.
         self._began = time.monotonic()
         self._outcome = Outcome()
@@ -219,7 +218,6 @@ class Runner:
             self._expect("healing", partial(checks.lost_context, self._home, self._context))
         if displaced := checks.displaced_spares(self._home):
             self._report(Violation("no spare", displaced))
-        self._is_displaced = bool(displaced)
         self._context = min(until(partial(checks.context_of, each), "a context") for each in self._ours)
         self._note(
             f"healthy with the stages {checks.hive_of(self._ours[0])['stages']} and a context of {self._context}"
@@ -257,7 +255,7 @@ class Runner:
     def _report(self, violation):
         if violation is None:
             return
-        lasting = ["displacement"] if self._is_displaced else []
+        lasting = ["takeover"] if any(map(checks.has_taken_over, self._home.devices)) else []
         if known := known_failure(violation, [*self._disturbances, *lasting]):
             self._outcome.known.append(violation)
             self._note(f"known failure: {violation} (needs {known.needs})")

@@ -60,6 +60,16 @@ def test_responses(response, circumstances, invariant):
     assert (violation and violation.invariant) == invariant
 
 
+def test_only_a_chat_that_ollama_truncates_may_get_other_tokens():
+    def judged(api, context):
+        return judge_response(
+            Request("turn", api, {}, 500), Response("xyz", "length"), EXPECTED, Circumstances(context)
+        )
+
+    assert judged("ollama", 499) is None
+    assert judged("ollama", 500).invariant == judged("openai", 499).invariant == "wrong tokens"
+
+
 def test_a_failover_may_recompute_what_was_not_yet_replicated():
     event = {"exact": True, "from_disk": True, "reason": "reset", "replayed_tokens": 600, "copied_tokens": 0}
     assert judge_recovery(event, "dense", Circumstances(1000, ["kill"])).invariant == "recomputation"
@@ -76,7 +86,8 @@ def test_a_known_failure_excuses_only_its_own_circumstances():
     assert not known_failure(Violation("OOM kill", "1 on d0"), ["key rotation"])
 
 
-def test_a_lost_context_is_known_only_beside_unused_layers():
+def test_a_lost_context_is_known_only_beside_unused_or_taken_over_layers():
     lost = "d0 advertises a context of 1030 instead of 2048"
     assert known_failure(Violation("healing", f"{lost}; d1 keeps unused layers in memory"), ["power cut"])
+    assert known_failure(Violation("healing", lost), ["takeover"])
     assert not known_failure(Violation("healing", lost), ["power cut"])
