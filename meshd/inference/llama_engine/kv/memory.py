@@ -228,6 +228,13 @@ class PagedMemory(KvMemory):
     def use_blocks(self, blocks: BlockStore) -> None:
         self._pool.use_store(blocks)
 
+    def charge_for(self, tokens: int) -> int:
+        """A session of one block may also use the reserved cells, so that an admission check fits the smallest cache."""
+        if tokens > BLOCK_TOKENS:
+            return super().charge_for(tokens)
+        share_bytes = self._bytes_of(tokens) * self.kv_bytes // self.cost.of(self._most_cells)
+        return max(share_bytes, super().charge_for(0))
+
     def _bytes_of(self, tokens: int) -> int:
         # The longest session is not rounded up, because the reserved cells cover the rest of its last block.
         padded = max(tokens, min(tokens + -tokens % BLOCK_TOKENS, self._longest))

@@ -14,6 +14,7 @@ from meshd.inference.engine import Restore
 from meshd.inference.llama_engine.calibration import calibrate
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.prefix import prompt_prefix
+from meshd.inference.tolerance import PROMPTS
 from meshd.inference.worker.kv.block_pool import BLOCK_TOKENS
 from meshd.inference.worker.kv.ledger import COPIES, Use
 from meshd.inference.worker.stage import Item
@@ -91,6 +92,15 @@ def test_unusual_masks_give_the_logits_of_the_cells(tmp_path, architecture, chan
 def test_a_cache_that_cannot_be_paged_warns(tmp_path):
     with in_cells(), loaded(tiny(tmp_path)) as stage:
         assert any("cannot be paged" in warning for warning in calibrate(stage).warnings)
+
+
+@pytest.mark.parametrize("architecture", ["llama", "gemma3", "qwen35"])
+def test_the_smallest_cache_holds_the_sessions_of_an_admission_check(tmp_path, architecture):
+    with loaded(tiny(tmp_path, architecture), 1001) as stage:
+        worker = Worker(stage, 1001)
+        for number in range(PROMPTS):
+            worker.step(WHOLE, 0, IDS[number:][:12], f"probe-{number}", prompt=12)
+        assert worker.sessions.ledger.total(Use.SESSION) <= 1001
 
 
 def test_the_advertised_context_fits_and_unreserved_tokens_beyond_it_are_refused(tmp_path):
