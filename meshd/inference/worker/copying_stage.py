@@ -17,7 +17,7 @@ _EXPONENTS: Final = {"fp16": ("<u2", 0x7C00), "bf16": ("<u2", 0x7F80), "fp32": (
 # succession, and would take most of the bandwidth.
 MAX_REPLICATED_ROW_BYTES: Final = 32 << 10
 
-Bytes = bytes | bytearray | memoryview
+Bytes = bytes | memoryview
 
 
 class StateRows(Struct, array_like=True):

@@ -58,12 +58,12 @@ class BlockTable:
                 width = self.pool.widths[layer]
                 self.pool.write(self.blocks[index], layer, tokens, plane[first * width : (first + len(tokens)) * width])
 
-    def read(self, layer: int, start: int, end: int) -> bytearray:
+    def read(self, layer: int, start: int, end: int) -> memoryview:
         """Return a writable copy of one layer's keys and values for the positions ``[start, end)``."""
         cells: list[bytes | memoryview] = []
         for index, tokens in _pieces(start, end):
             cells += self.pool.read(self.blocks[index], layer, tokens)
-        return bytearray().join(cells)
+        return memoryview(bytearray().join(cells))
 
     def adopt(self, source: BlockTable, layers: frozenset[int], start: int, end: int) -> None:
         """Take over what ``source`` holds of the positions ``[start, end)`` in ``layers``, by sharing its blocks.
@@ -172,4 +172,4 @@ class StoredPlanes(Sequence[memoryview]):
 
     def _plane(self, layer: int) -> memoryview:
         found = (table.read(layer, *self._positions) for pool, table in self.tables.items() if layer in pool.layers)
-        return memoryview(next(found, b""))
+        return next(found, memoryview(b""))
