@@ -93,6 +93,13 @@ def test_growth_comes_in_steps_and_is_refused_as_full() -> None:
     assert run(sessions, "a", 11, GROW_TOKENS - 1, 0.0).state.have == 10 + GROW_TOKENS
 
 
+def test_a_session_that_starts_over_reserves_only_its_new_prompt() -> None:
+    sessions = table(100 * len(WHOLE))
+    run(sessions, "a", 0, 9, 0.0)
+    run(sessions, "b", 0, 9, 0.0)
+    assert sessions.open(SessionId("a"), WHOLE, start=0, n=9, reserve_tokens=12, now=0.0).tokens == 12
+
+
 def test_only_idle_sessions_are_evicted_longest_idle_first() -> None:
     sessions = table(100 * len(WHOLE))
     run(sessions, "old", 0, 40, 0.0)

@@ -172,8 +172,11 @@ class Sessions(Generic[StateT]):
             raise NeedRows(have)
         if found is None:
             found = self._admit((session, layers), max(start + n, reserve_tokens), now, failover=failover)
+        elif not start and found.state.have and max(n, reserve_tokens) > found.tokens:
+            # An admission check starts a session over with another prompt, which reserves like a first run.
+            self._grow(found, max(n, reserve_tokens), now, failover=failover)
         elif start + n > found.tokens:
-            self._grow(found, start + n, now, failover=failover)
+            self._grow(found, self._with_headroom(found, start + n), now, failover=failover)
         found.account.used_at = now
         self._table.move_to_end((session, layers))
         found.state.truncate(start)
@@ -267,12 +270,16 @@ class Sessions(Generic[StateT]):
         self._table[key] = made
         return made
 
-    def _grow(self, found: WorkerSession[StateT], tokens: int, now: float, *, failover: bool) -> None:
+    def _with_headroom(self, found: WorkerSession[StateT], tokens: int) -> int:
+        """Return the tokens to reserve for a session that has outgrown its reservation and needs ``tokens``."""
+        granted = tokens + (found.tokens - tokens) % GROW_TOKENS
+        if found.state.bytes_for(granted) > self.ledger.budget_bytes:
+            return max(tokens, most_tokens(found.state, self.ledger.budget_bytes))
+        return granted
+
+    def _grow(self, found: WorkerSession[StateT], granted: int, now: float, *, failover: bool) -> None:
         ledger = self.ledger
         ledger.now = now
-        granted = tokens + (found.tokens - tokens) % GROW_TOKENS
-        if found.state.bytes_for(granted) > ledger.budget_bytes:
-            granted = max(tokens, most_tokens(found.state, ledger.budget_bytes))
         charge = found.state.bytes_for(granted)
         needs_more = charge > found.account.size_bytes
         if needs_more and not ledger.reserve_session(found.account, charge, found.since, failover=failover):
