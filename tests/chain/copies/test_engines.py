@@ -21,9 +21,12 @@ from tests.inference.worker.counting_stage import Bench
 def llama_stages(tmp_path_factory):
     pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
     from meshd.inference.llama_engine.stage import LlamaStage
+    from tests.inference.llama.kv.cells import in_cells
     from tests.models.tiny_gguf import stored, tiny_gguf
 
-    def of(architecture, *, gpus=(), kv_bytes=32 * MB, **more):
+    def of(architecture, *, gpus=(), kv_bytes=32 * MB, paged=True, **more):
+        if not paged:
+            stack.enter_context(in_cells())
         home = tmp_path_factory.mktemp("llama")
         folder = stored(tiny_gguf(home / "tiny.gguf", architecture, **more), home / "m")
         return lambda layers: stack.enter_context(
@@ -93,9 +96,9 @@ def test_torch(tmp_path, architecture, dtype):
 
 @pytest.mark.slow
 @pytest.mark.gguf
-@pytest.mark.parametrize("architecture", ["llama", "gemma2"])
-def test_copies_that_outgrow_the_pool_disturb_no_session(llama_stages, architecture):
-    layers, make, n = LayerRange(0, 2), llama_stages(architecture), 1280
+@pytest.mark.parametrize(("architecture", "paged"), [("llama", False), ("llama", True), ("gemma2", True)])
+def test_copies_that_outgrow_the_pool_disturb_no_session(llama_stages, architecture, paged):
+    layers, make, n = LayerRange(0, 2), llama_stages(architecture, paged=paged), 1280
     source, standby = Worker(make(layers)), Worker(make(layers))
     source.step(layers, 0, IDS[:n], prompt=n)
     source.copy_to(standby, layers, layers, n)
@@ -110,7 +113,7 @@ def test_copies_that_outgrow_the_pool_disturb_no_session(llama_stages, architect
 def test_no_pool_is_rebuilt_during_an_answer_or_for_a_piece_that_comes_after_the_takeover(llama_stages, monkeypatch):
     from meshd.inference.llama_engine.kv.pool import INITIAL_CELLS, Pool
 
-    layers, make, n = LayerRange(0, 2), llama_stages("llama"), INITIAL_CELLS - 4
+    layers, make, n = LayerRange(0, 2), llama_stages("llama", paged=False), INITIAL_CELLS - 4
     source, standby = (Worker(stage, stage.memory.kv_bytes) for stage in (make(layers), make(layers)))
     source.step(layers, 0, IDS[:n], prompt=n)
     source.copy_to(standby, layers, layers, n)
@@ -126,7 +129,7 @@ def test_a_pool_grows_ahead_of_a_prefill_that_fits(llama_stages, monkeypatch):
     from meshd.inference.llama_engine.kv.pool import Pool
 
     layers = LayerRange(0, 2)
-    stage = llama_stages("llama")(layers)
+    stage = llama_stages("llama", paged=False)(layers)
     bench = Bench(stage=stage, kv_budget_bytes=32 * MB)
     first_bytes = stage.pool_bytes
     for session, ids, grows in (("too long", np.resize(IDS, 1_000_000), False), ("s", IDS, True)):
@@ -145,7 +148,7 @@ def test_a_pool_grows_ahead_of_a_prefill_that_fits(llama_stages, monkeypatch):
 @pytest.mark.gguf
 def test_a_standby_grows_its_pool_for_a_copy_only_while_it_runs_no_session(llama_stages):
     layers = LayerRange(0, 2)
-    make = llama_stages("llama")
+    make = llama_stages("llama", paged=False)
     source, standby = Worker(make(layers)), Worker(make(layers), 32 * MB)
     source.step(layers, 0, IDS[:2000], prompt=2000)
     standby.step(layers, 0, IDS[:64], "own")
