@@ -15,6 +15,7 @@ from meshd.inference.worker.calls.messages import WorkerConfig
 from meshd.inference.worker.stage import Item
 from meshd.vocabulary import LayerRange
 from tests.inference.llama.kernels.stages import whole
+from tests.inference.llama.kv.cells import in_cells
 from tests.models.tiny_gguf import stored, tiny_gguf
 
 pytestmark = [pytest.mark.gguf, pytest.mark.usefixtures("builds")]
@@ -45,16 +46,21 @@ def test_a_kernel_that_only_prefill_lacks_is_noticed_at_load_time(builds, folder
 
 
 def test_a_kernel_that_only_long_contexts_lack_restarts_the_engine_as_inexact(folder, monkeypatch):
+    """The graph of a paged cache is the same at every context length, so this needs llama.cpp's cells."""
     limit_attention(monkeypatch, lambda node: node.source(3).ne[0] > 512)
     config = WorkerConfig(str(folder), LayerRange(0, 2), threads=1)
-    stage, before = engine.load(config, lambda _: None)
-    assert (before.warnings, before.row_exact) == ((), True)
+    with in_cells():
+        stage, before = engine.load(config, lambda _: None)
+    (unpaged,) = before.warnings
+    assert ("cannot be paged" in unpaged, before.row_exact) == (True, True)
     with closing(stage), pytest.raises(ExactnessLost, match="no kernel for this model's FLASH_ATTN_EXT"):
         prefill(stage, 600)
 
-    stage, after = engine.load(config, lambda _: None)
+    with in_cells():
+        stage, after = engine.load(config, lambda _: None)
     with closing(stage):
         assert np.isfinite(prefill(stage, 600)).all()
     assert after.arith != before.arith
     assert not after.row_exact
-    assert "at some context lengths" in after.warnings[0]
+    (inexact,) = set(after.warnings) - {unpaged}
+    assert "at some context lengths" in inexact
