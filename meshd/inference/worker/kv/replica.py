@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
-from typing import BinaryIO, Final
+from typing import IO, Final
 
 from meshd.errors import Busy
 from meshd.inference.marks import MAX_BREAKPOINTS, Marks, marks_up_to, with_marks
@@ -263,11 +263,11 @@ class Copy:
         """Return the positions at which every recurrent layer in ``layers`` has a snapshot."""
         return set.intersection(*(set(self.layers[layer].snapshots) for layer in self.recurrent if layer in layers))
 
-    def save_blocks(self, file: BinaryIO) -> None:
+    def save_blocks(self, file: IO[bytes]) -> None:
         """Write the keys and values to a file. A pickle of the cache omits them, so that they are never in memory twice."""
         file.writelines(self.table_of(layer).read(layer, start, end) for layer, start, end in self._stored_pieces())
 
-    def load_blocks(self, file: BinaryIO) -> None:
+    def load_blocks(self, file: IO[bytes]) -> None:
         """Read back what `save_blocks` has written, after the cache was unpickled."""
         for layer, start, end in self._stored_pieces():
             table = self.table_of(layer)
