@@ -229,7 +229,10 @@ class PagedMemory(KvMemory):
         self._pool.use_store(blocks)
 
     def charge_for(self, tokens: int) -> int:
-        """A session of one block may also use the reserved cells, so that an admission check fits the smallest cache."""
+        """Return the bytes of the KV budget that a session of ``tokens`` is charged.
+
+        A session of one block may also use the reserved cells, so that an admission check fits the smallest cache.
+        """
         if tokens > BLOCK_TOKENS:
             return super().charge_for(tokens)
         share_bytes = self._bytes_of(tokens) * self.kv_bytes // self.cost.of(self._most_cells)
