@@ -67,3 +67,8 @@ def test_a_lost_step_is_resent_if_its_hedge_hangs() -> None:
     tally = run_schedule(166114924, FAULTS, calm=True, warm=True)
     assert tally.answered > 0
     assert tally.failed == 0
+
+
+@pytest.mark.slow
+def test_a_lost_reply_to_many_draft_tokens_is_noticed_as_soon_as_any_other() -> None:
+    assert run_schedule(60927998, FAULTS, calm=True, warm=True).failed == 0

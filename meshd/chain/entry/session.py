@@ -442,12 +442,16 @@ class Session:
             self._clock.reset_stall_timer(now)
         if (before.phase, before.have) != (progress.phase, progress.have):
             self._progress(now)
-        if progress.backlog and is_in_engine and attempt is self._current:
+        if not is_in_engine or attempt is not self._current:
+            return
+        rows = self._window.rows_ahead(attempt)
+        if drafts := wide_draft_count(attempt):
+            self._hedge_timer.verifying(drafts, rows, self._clock.remaining_s(now))
+        if progress.backlog:
             hops = tuple(hop for hop in attempt.route if (hop.node_id, hop.layers) == place)
             backlog_s = self._replicas.expected_s(hops, progress.backlog)
             moved_at = now if has_ticked else self._hedge_timer.progress_at
             chunk_ends_at = moved_at + self._replicas.expected_s(hops, CHUNK_ROWS)
-            rows = self._window.rows_ahead(attempt)
             self._hedge_timer.queued(backlog_s, chunk_ends_at, rows, self._clock.remaining_s(now))
 
     # --- tokens -------------------------------------------------------------------------------------------------------
@@ -693,7 +697,6 @@ class Session:
     # --- stalls -------------------------------------------------------------------------------------------------------
 
     def _progress(self, now: float) -> None:
-        self._hedge_timer.guesses = wide_draft_count(self._current)
         self._hedge_timer.progressed(now, self._window.rows_ahead(self._current), self._clock.remaining_s(now))
 
     def _stall_cause(self) -> str:

@@ -46,9 +46,6 @@ class HedgeTimer:
     def __init__(self, now: float) -> None:
         self.step_s = 0.0
         self.row_s = 0.0
-        # If a large batch of draft tokens is in flight, this is its size. At worst, each of its tokens takes as long as
-        # a decode step.
-        self.guesses = 0
         self.progress_at = now
         self.ask_at = now
         self.hedge_at = now
@@ -98,6 +95,13 @@ class HedgeTimer:
         wait_s = min(self._wait_s(rows, left_s) + excused_s, left_s / HEDGE_TIME_DIVISOR)
         self.hedge_at = max(self.hedge_at, self.progress_at + wait_s)
 
+    def verifying(self, drafts: int, rows: int, left_s: float) -> None:
+        """Postpone the hedge, because a stage reports that it is verifying a large batch of ``drafts`` draft tokens.
+
+        At worst, each takes as long as a decode step. A batch that was lost on the way gets no such allowance.
+        """
+        self.hedge_at = max(self.hedge_at, self.progress_at + self._wait_s(rows, left_s) + drafts * self.step_s)
+
     def suspected(self, now: float, rows: int, left_s: float) -> None:
         """Record a suspected stall, and double the delay before the next parallel route (hedge) is tried."""
         self._factor *= 2.0
@@ -123,7 +127,7 @@ class HedgeTimer:
         """
         limit_s = max(MIN_HEDGE_DELAY_S, HEDGE_FACTOR * (self.step_s + rows * self.row_s)) * factor
         next_s = self.step_s + min(rows, CHUNK_ROWS) * self.row_s
-        return min(limit_s, max(MIN_HEDGE_DELAY_S, next_s, left_s / HEDGE_TIME_DIVISOR)) + self.guesses * self.step_s
+        return min(limit_s, max(MIN_HEDGE_DELAY_S, next_s, left_s / HEDGE_TIME_DIVISOR))
 
 
 # --- where the time went ----------------------------------------------------------------------------------------------
