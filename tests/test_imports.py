@@ -82,7 +82,7 @@ PURE = [
         "inference.text.worker.": "conversation",
         "inference.worker.": "scheduler threads drafting copy_pieces",
         "inference.worker.calls.": "framing",
-        "inference.worker.kv.": "block_table copy_store ledger pool_limit positions prefix_cache quotes replica sessions",
+        "inference.worker.kv.": "block_table copy_store ledger positions prefix_cache quotes replica sessions",
         "links.": "backoff black_holes frame flow_control pacing multiplex interface codec fault",
         "models.": "modelfile dtypes",
         "models.eviction.": "gate",

@@ -16,6 +16,7 @@ from meshd.inference.engine import Engine
 from meshd.inference.engines import disk_working_bytes
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import Loader
+from meshd.models.dtypes import GGUF
 from meshd.models.sizes.experts import missed_share
 from meshd.models.sizes.kv_budget import RecurrentSpec, kv_bytes_for, kv_type_of, states_bytes, with_kv_type
 from meshd.planning.node_memory import MIN_POOL_GROWTH, RESERVED_ROWS, WORKING_ROWS, KvGrant, KvUse, divide_kv
@@ -78,12 +79,13 @@ class ModelKv:
     def failover_bytes(self, tokens: int) -> int:
         """Return the bytes that this node needs to hold a replicated KV cache of ``tokens`` tokens and resume it.
 
-        A node with spares (layers that run from disk) needs KV memory for both those layers and its own. Any other node
-        needs the memory twice, once for the replicated cache and once for the resumed session.
+        A node with spares (layers that run from disk) needs KV memory for both those layers and its own. With torch, any
+        other node needs the memory twice, once for the replicated cache and once for the resumed session.
         """
         tokens = min(self._spec.context, tokens + -tokens % _GROWTH_MARGIN_TOKENS + _GROWTH_MARGIN_TOKENS)
         once_bytes = sum(kv_bytes_for(self._spec_of(each), each.info.layers, tokens) for each in self._served.engines)
-        more_bytes = disk_working_bytes(self._spec) if self._served.spares else once_bytes
+        copied_bytes = 0 if self._spec.dtype in GGUF else once_bytes
+        more_bytes = disk_working_bytes(self._spec) if self._served.spares else copied_bytes
         return int(MIN_POOL_GROWTH * once_bytes) + more_bytes
 
     def missed_share(self, layers: LayerRange) -> float:

@@ -189,8 +189,8 @@ def _fallbacks(stage: LlamaStage) -> list[str]:
     warnings = []
     if stage.answer_rows == 1:
         warnings.append("llama.cpp rounds differently in batches: responses are decoded one row at a time")
-    if stage.plan.may_page and stage.blocks is None:
-        warnings.append("this model's KV cache cannot be paged, so responses pause while it grows or is compacted")
+    if stage.plan.may_page and stage.memory.segments.pools():
+        warnings.append("this model's KV cache cannot be paged, so responses pause while it grows or changes chats")
     if stage.plan.window and not stage.windows(stage.layers):
         warnings.append(
             "this model's sliding windows keep all tokens here, so the context is shorter than `meshd plan` says"

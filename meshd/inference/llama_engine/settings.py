@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -43,5 +43,6 @@ class SegmentSettings:
     most_cells: int
     may_page: bool  # If true, the KV cache is paged unless the model's graph rules that out.
     window: SlidingWindow | None  # A paged cache releases the tokens that have left this window.
+    cached: Callable[[], Sequence[int]]  # This returns the sequences of the cached chats, newest first.
     before_growth: Callable[[], None]  # These two callbacks run before a KV pool grows and after it has been resized.
     after_resize: Callable[[PoolResize], None]

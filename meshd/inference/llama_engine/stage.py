@@ -18,6 +18,7 @@ is single-threaded, and hidden states are float32.
 from __future__ import annotations
 
 import platform
+import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -195,6 +196,7 @@ class LlamaStage:
             most_cells=plan.cells_in(kv_bytes, plan.cost),
             repacked=plan.repacked,
             precise=precise,
+            cached=lambda: self.memory.sequences.cached(),  # noqa: PLW0108  # The budget is created later.
             before_growth=self._before_growth,
             after_resize=lambda resize: self.after_resize(resize),  # noqa: PLW0108  # The callback is assigned later.
             may_page=plan.may_page and supports(Feature.PAGED_CACHE),
@@ -208,7 +210,8 @@ class LlamaStage:
         self._reader.finish(settings.packing_threads)
         # From now on, the reader reports progress only when weights are reloaded.
         self._reader.progress = lambda _part: self.on_progress()
-        self.memory, self._empty_state = sessions_for(plan, self._segments, kv_bytes)
+        ram_bytes = self.gpus.ram_bytes if self.gpus else sys.maxsize
+        self.memory, self._empty_state = sessions_for(plan, self._segments, kv_bytes, ram_bytes)
         self.copier = LlamaCopier(self.memory, kv_type, deviation.state)
 
         # GPUs are not deterministic, because their kernels also depend on the KV pool size.
@@ -301,11 +304,6 @@ class LlamaStage:
         """The model names of the stage's GPUs, or "" on the CPU."""
         return self.gpus.model if self.gpus else ""
 
-    def crowds_gpus(self) -> bool:
-        """Whether the KV cache is so full that a few more tokens would push weights off a GPU."""
-        self.memory.sequences.tidy()
-        return any(pool.is_crowded for pool in self._segments.pools())
-
     # --- worker.stage.Stage --------------------------------------------------------------------------------------------
 
     def state(self, layers: LayerRange) -> LlamaState:
@@ -316,15 +314,15 @@ class LlamaStage:
     def resize_kv(self, kv_bytes: int) -> None:
         self.memory.resize(kv_bytes)
 
-    def limit_caches(self, limit_bytes: int, standby_bytes: int, memory_bytes: int) -> None:
+    def limit_caches(self, spare_bytes: int, memory_bytes: int) -> None:
         """Limit the KV pools and the cache of streamed weights (`worker.stage.PooledStage`)."""
-        self.memory.limit(limit_bytes, standby_bytes)
+        self.memory.limit(spare_bytes)
         self._weights_space_bytes = memory_bytes
         self._fit_weights()
 
     def _before_growth(self) -> None:
-        self._fit_weights()
         self.before_growth()
+        self._fit_weights()
 
     def _fit_weights(self) -> None:
         if self.disk is not None:
@@ -341,12 +339,11 @@ class LlamaStage:
 
     def rest(self) -> bool:
         self.reclaim()
-        self.memory.enforce_limit()
         self.memory.logs.trim()
         if self.plan.skips_layers:
             return False
-        for segment in self._segments:
-            segment.kv.pool.rest()
+        for pool in self._segments.pools():
+            pool.rest()
         if self.gpus:
             self._segments.regain_gpus()
         with self._products.lock:
@@ -382,7 +379,7 @@ class LlamaStage:
             if item.state.have < item.start:
                 raise NeedRows(item.state.have)
             if item.start < item.whole_prompt_len:
-                self.memory.reserve(layers, item.whole_prompt_len, item.start)
+                self.memory.reserve(layers, item.whole_prompt_len, item.start, item.state.sequence)
         # In the last stage, requesting hidden states makes llama.cpp return logits for every token, and a batch with an
         # image or on a GPU has hundreds. If such a step needs no output, request an empty set of logits instead.
         ends = layers.end == self.num_layers
@@ -648,6 +645,10 @@ class LlamaStage:
         return self.memory.pool_bytes + (self.disk.held_bytes if self.disk else 0)
 
     @property
+    def reserved_bytes(self) -> int:
+        return self.memory.reserved_bytes
+
+    @property
     def fixed_bytes(self) -> int:
         return self.memory.kv_bytes - kv_bytes_after_states(self.memory.kv_bytes, self.plan.state_bytes)
 
@@ -668,9 +669,6 @@ class LlamaStage:
 
     def shrink(self) -> None:
         self.memory.shrink()
-
-    def shrink_to_limit(self) -> None:
-        self.memory.shrink_to_limit()
 
 
 def _in_equal_passes(items: Sequence[Item], most_rows: int) -> Iterator[list[Item]]:

@@ -14,7 +14,7 @@ from meshd.inference.llama_engine.conformance.verdict import supports
 from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
 from meshd.inference.llama_engine.kv.deferring import DeferringKv, StatesRefused
 from meshd.inference.llama_engine.kv.interface import SegmentKv
-from meshd.inference.llama_engine.kv.memory import KvMemory, PagedMemory, WindowMemory
+from meshd.inference.llama_engine.kv.memory import CellMemory, KvMemory, PagedMemory, WindowMemory
 from meshd.inference.llama_engine.kv.paged_pool import PagedPool
 from meshd.inference.llama_engine.kv.plain import PlainKv
 from meshd.inference.llama_engine.kv.recurrent import RecurrentKv, ReorderedKv
@@ -72,16 +72,17 @@ def _kv(blocks: SegmentBlocks, weights: SegmentWeights, settings: SegmentSetting
 
 
 def sessions_for(
-    plan: StagePlan, segments: Segments, kv_bytes: int
+    plan: StagePlan, segments: Segments, kv_bytes: int, ram_bytes: int
 ) -> tuple[KvMemory, Callable[[LayerRange], LlamaState]]:
     """Return the KV budget of these segments, and a factory of empty sessions on a range of their layers.
 
-    No model both releases a sliding window and has recurrent layers (`window_of`).
+    ``ram_bytes`` limits the part of the budget that is in RAM. No model both releases a sliding window and has
+    recurrent layers (`window_of`).
     """
     kv = segments.first.kv
     memory: KvMemory
     if not isinstance(kv.pool, PagedPool):
-        memory = KvMemory(plan, segments, plan.cost, kv_bytes)
+        memory = CellMemory(plan, segments, kv_bytes, ram_bytes)
     elif kv.pool.windows and plan.window:
         memory = WindowMemory(plan, segments, kv.pool, plan.window, kv_bytes)
         return memory, partial(SlidingWindowState, memory)

@@ -166,7 +166,7 @@ class Loop:
         cache_limit = config.prefix_bytes if stage.packs or stage.checkpoints else 0
         self._ledger = KvLedger(config.kv_budget_bytes, cache_limit=cache_limit, pool=pool, borrows=config.from_disk)
         if pool is not None:
-            pool.before_growth = self._claim_memory if pool.blocks else self._before_growth
+            pool.before_growth = self._before_growth
             pool.after_resize = self._after_resize
         self._sessions: Sessions[State] = Sessions(self._ledger, new=stage.state, ttl_s=config.prefix_ttl_s)
         self._ahead = RunAhead(stage, self._sessions, allowed=may_run_ahead, withdraw=self._withdraw)
@@ -325,7 +325,6 @@ class Loop:
         if not self._sessions and self._stage.rest():
             while self._ledger.evict_cached():  # The stage has invalidated all cached states.
                 pass
-        self._ledger.rest()
         self._report_gpus()
         used_bytes = self._ledger.total(Use.SESSION)
         if used_bytes < self._most_bytes:
@@ -357,16 +356,11 @@ class Loop:
             self._vitals.placement = self._gpus.placement
             self._vitals.gpu_warning = self._gpus.warning
 
-    def _claim_memory(self) -> None:
-        """Report a higher memory demand at once, so that the node's other engines free memory as the blocks fill."""
+    def _before_growth(self) -> None:
+        """Evict for the memory that the stage is about to take, and tell the node's other engines to free theirs."""
+        self._ledger.fit_stage()
         if (claimed_bytes := self._ledger.claimed_bytes) > self._vitals.kv_claimed:
             self._vitals.claim(claimed_bytes)
-
-    def _before_growth(self) -> None:
-        # Report the new memory demand now, so that the node's other engines can free memory before the pool takes it.
-        self._vitals.claim(self._ledger.claimed_bytes)
-        self._ledger.fit_copies()
-        system.trim_heap()
 
     def _after_resize(self, resize: PoolResize) -> None:
         self._vitals.resizes = (*self._vitals.resizes, resize)[-_REPORTED_RESIZES:]
@@ -522,20 +516,10 @@ class Loop:
         self._ledger.now = self._clock()
         prefixes = computed.prefixes(self._facts, self._stage.block_rows) if computed else None
         self._sessions.drop(session, prefixes, moved=ask.moved)
-        self._evict_cache_for_gpu_weights()
         self._sampler.drop(session)
         if self._head is not None:
             self._head.drop(session)
         self._answers.reply(call.number)
-
-    def _evict_cache_for_gpu_weights(self) -> None:
-        """Evict cached prompts whose KV would displace weights from a GPU.
-
-        Only running sessions and the latest conversation may do that.
-        """
-        prefixes = self._sessions.prefixes
-        while self._gpus is not None and len(prefixes) > 1 and cast(OffloadingStage, self._stage).crowds_gpus():
-            self._ledger.evict_cached()
 
     def _adjust(self, message: Message) -> Message | None:
         """Apply a `ResizeKv`, `LimitCaches` or `StandBy` call, and return its reply if it has one."""

@@ -164,12 +164,13 @@ class Closeable(Protocol):
 
 @runtime_checkable
 class PooledStage(Protocol):
-    """A stage that stores all KV states together, either in `blocks` or in one pool.
+    """A stage that stores all KV states together, in `blocks` and perhaps in a pool of cells for running sessions.
 
-    Resizing a pool stalls every session. Blocks need no resizing, so the methods that do it have no effect on them.
+    Resizing a pool stalls every session. The methods that do it have no effect on a stage with only blocks.
     """
 
-    # The stage calls this after raising `pool_bytes`, and before allocating the memory.
+    # The stage calls this before it takes more memory, which `reserved_bytes` then includes. It may evict any state
+    # that is not running.
     before_growth: Callable[[], None]
     # The stage calls this before each forward pass of a step, because each pass may increase `checkpoint_bytes`.
     before_pass: Callable[[], None]
@@ -177,7 +178,7 @@ class PooledStage(Protocol):
 
     @property
     def blocks(self) -> BlockStore | None:
-        """The store in which the sessions' KV is paged, or None. Replicated caches in it are restored without a copy."""
+        """The store of the stage's blocks, or None. Replicated caches in it are restored without a copy."""
         ...
 
     def use_blocks(self, blocks: BlockStore) -> None:
@@ -187,8 +188,8 @@ class PooledStage(Protocol):
         """Free the KV of the states that have been dropped."""
 
     @property
-    def pool_bytes(self) -> int:
-        """The bytes allocated for the KV pool, including its unused space."""
+    def reserved_bytes(self) -> int:
+        """The bytes of the KV budget that only running sessions can use, and which stay allocated without them."""
         ...
 
     @property
@@ -213,22 +214,17 @@ class PooledStage(Protocol):
         than one left, free those too.
         """
 
-    def limit_caches(self, limit_bytes: int, standby_bytes: int, memory_bytes: int) -> None:
-        """Limit the total size of the KV states in the pool to ``limit_bytes``, without resizing the pool now.
+    def limit_caches(self, spare_bytes: int, memory_bytes: int) -> None:
+        """Tell the pool that ``spare_bytes`` beside it hold no live chat or active replicated cache. They may be negative.
 
-        The last ``standby_bytes`` of that limit are meant for replicated KV caches, so the pool grows into or beyond
-        them only if its tokens would not fit otherwise. Weights streamed from disk may be cached in the part of
-        ``memory_bytes`` that the pool does not use.
+        Weights streamed from disk may be cached in the part of ``memory_bytes`` that the KV states do not use.
         """
-
-    def shrink_to_limit(self) -> None:
-        """Shrink a pool that is over its limit, as far as its states allow. If that fails, the pool stays as it is."""
 
     def expect(self, layers: LayerRange, tokens: int) -> None:
         """Grow the pool in advance for a session of ``tokens``. Raises Busy."""
 
     def shrink(self) -> None:
-        """Shrink a pool that is mostly unused. Raises Busy."""
+        """Shrink a pool that is mostly unused or over its limit. If that fails, the pool stays as it is."""
 
 
 class PairingStage(Protocol):
@@ -289,10 +285,6 @@ class OffloadingStage(Protocol):
 
     @property
     def gpus(self) -> Offloading | None: ...
-
-    def crowds_gpus(self) -> bool:
-        """Whether the KV cache is about to displace weights from a GPU."""
-        ...
 
 
 class Drafter(Protocol):

@@ -70,6 +70,15 @@ class SharingState(Protocol):
 
 
 @runtime_checkable
+class RetiringState(Protocol):
+    """A `State` that may be moved out of the running sessions' way while it is cached."""
+
+    def retire(self) -> None:
+        """Mark the state as the latest cached chat, until its next `State.reserve`."""
+        ...
+
+
+@runtime_checkable
 class ShrinkingState(Protocol):
     """A `State` with buffers of its own, which keep their size when it is truncated."""
 

@@ -117,9 +117,10 @@ def test_no_pool_is_rebuilt_during_an_answer_or_for_a_piece_that_comes_after_the
     source, standby = (Worker(stage, stage.memory.kv_bytes) for stage in (make(layers), make(layers)))
     source.step(layers, 0, IDS[:n], prompt=n)
     source.copy_to(standby, layers, layers, n)
+    assert standby.restore(layers, n, prompt=n) == n
+    standby.step(layers, n, IDS[:1], prompt=n)
     monkeypatch.setattr(Pool, "make_space", lambda *_: pytest.fail("the answer would stall"))
     truth = source.step(layers, n, IDS[:8], prompt=n)
-    assert standby.restore(layers, n, prompt=n) == n
     source.copy_to(standby, layers, layers, n + 8)
     np.testing.assert_array_equal(standby.step(layers, n, IDS[:8], prompt=n), truth)
 
@@ -146,18 +147,14 @@ def test_a_pool_grows_ahead_of_a_prefill_that_fits(llama_stages, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.gguf
-def test_a_standby_grows_its_pool_for_a_copy_only_while_it_runs_no_session(llama_stages):
+def test_a_standby_resizes_no_pool_for_a_copy(llama_stages):
     layers = LayerRange(0, 2)
     make = llama_stages("llama", paged=False)
     source, standby = Worker(make(layers)), Worker(make(layers), 32 * MB)
-    source.step(layers, 0, IDS[:2000], prompt=2000)
+    standby.stage.after_resize = lambda _: pytest.fail("the running session would stall")
+    source.step(layers, 0, IDS[:2500], prompt=2500)
     standby.step(layers, 0, IDS[:64], "own")
-    first_bytes = standby.stage.pool_bytes
-    source.copy_to(standby, layers, layers, 1990)
-    assert standby.stage.pool_bytes == first_bytes
-    standby.sessions.drop("own")
-    source.copy_to(standby, layers, layers, 2000)
-    assert standby.stage.pool_bytes > first_bytes
+    source.copy_to(standby, layers, layers, 2500)
 
 
 @pytest.mark.gguf

@@ -7,7 +7,9 @@ import pytest
 
 from meshd.errors import NeedRows
 from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, Restore, StorePiece
+from meshd.inference.prefix import prompt_prefix
 from meshd.inference.worker.calls.messages import Positions, WorkerConfig
+from meshd.inference.worker.kv.block_pool import BLOCK_TOKENS
 from meshd.inference.worker.kv.copies import WorkerCopies
 from meshd.inference.worker.kv.ledger import KvLedger
 from meshd.inference.worker.kv.sessions import Sessions
@@ -24,6 +26,8 @@ class Worker:
         assert stage.layout
         self.stage = stage
         self.ledger = KvLedger(budget, pool=stage if isinstance(stage, PooledStage) else None)
+        if isinstance(stage, PooledStage):
+            stage.before_growth = self.ledger.fit_stage
         self.sessions = Sessions(self.ledger, new=stage.state)
         self.copies = WorkerCopies(stage, self.sessions, WorkerConfig("", stage.layers, digest="digest"))
 
@@ -52,6 +56,17 @@ class Worker:
 
     def restore(self, layers, end, session="s", source="s", prompt=PROMPT, **more):
         return self.ask(Restore(session, layers, source, 0, end, prompt, 0, **more)).have
+
+
+def chat(worker, seed, tokens):
+    """Compute and cache a prompt, and return how many of its tokens were cached before."""
+    layers = worker.stage.layers
+    ids = np.random.default_rng(seed).integers(3, 90, tokens)
+    prompt = prompt_prefix((), ids.astype("<i4").tobytes(), BLOCK_TOKENS)
+    have, _ = worker.sessions.begin("chat", layers, prompt, most=tokens - BLOCK_TOKENS, tokens=tokens, now=0.0)
+    worker.step(layers, have, ids[have:], "chat", prompt=tokens)
+    worker.sessions.drop("chat")
+    return have
 
 
 def there_and_back(make, count, cut):

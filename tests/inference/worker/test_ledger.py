@@ -73,7 +73,7 @@ class Form:
 
 
 class Pool:
-    """It grows and shrinks as llama.cpp's does, and notes the sessions that waited for a copy."""
+    """A stage with blocks. With ``cells``, it also has a pool for running sessions that is resized like llama.cpp's."""
 
     blocks = None
     after_resize = None
@@ -81,48 +81,37 @@ class Pool:
     checkpoint_bytes = 0
     checkpoint_places = None
 
-    def __init__(self):
-        self.pool_bytes = BUDGET // 8
+    def __init__(self, *, cells):
+        self.cells = cells
+        self.reserved_bytes = 0
         self.resizes = 0
-        self.standby_bytes = 0
+        self.spare_bytes = BUDGET
         self.ledger = None
-        self.before_growth = None
 
-    def limit_caches(self, limit_bytes, standby_bytes, *_):
-        self.standby_bytes = standby_bytes
-
-    def shrink_to_limit(self):
-        pass
+    def limit_caches(self, spare_bytes, _memory_bytes):
+        self.spare_bytes = spare_bytes
 
     def reclaim(self):
         pass
 
-    def _size_for(self, more):
-        needed = self.ledger.total(Use.SESSION, *CACHED) + more
-        return min(BUDGET, max(needed, min(3 * needed // 2, BUDGET - self.standby_bytes)))
-
-    def fill(self, more=0):
-        is_crowded = self.ledger.total(Use.SESSION, *CACHED) + more > self.pool_bytes
-        if is_crowded and self._size_for(more) > self.pool_bytes:
-            self.pool_bytes = self._size_for(more)
+    def fill(self):
+        needed = self.ledger.total(Use.SESSION)
+        if self.cells and needed > self.reserved_bytes:
+            self.reserved_bytes = min(BUDGET, max(needed, min(3 * needed // 2, self.reserved_bytes + self.spare_bytes)))
             self.resizes += 1
-            self.before_growth()
-
-    def expect(self, layers, tokens):
-        assert not self.ledger.total(Use.SESSION)
-        self.fill(tokens)
+            self.ledger.fit_stage()
 
     def shrink(self):
         assert not self.ledger.total(Use.SESSION), "an answer would pause"
-        self.resizes += self._size_for(0) < self.pool_bytes
-        self.pool_bytes = min(self.pool_bytes, self._size_for(0))
+        if self.spare_bytes <= 0:
+            self.reserved_bytes = 0
+            self.resizes += 1
 
 
 class Node:
-    def __init__(self, state=Sharing, *, pooled=True, **ledger):
-        self.pool = Pool()
+    def __init__(self, state=Sharing, *, pooled=True, cells=False, **ledger):
+        self.pool = Pool(cells=cells)
         self.ledger = self.pool.ledger = KvLedger(BUDGET, pool=self.pool if pooled else None, **ledger)
-        self.pool.before_growth = self.ledger.fit_copies
         self.sessions = Sessions(self.ledger, new=lambda _: state(), ttl_s=4 * LIVE_CHAT_TTL_S)
         self.store = CopyStore("m", Form(), self.ledger)
         self.now = 0.0
@@ -156,7 +145,6 @@ class Node:
         self.store.store_untrusted(
             StorePiece(name, LAYER, have, sealed(["m", name, [0, 1], [have, tokens, [bytes(tokens)]]]))
         )
-        self.ledger.expect(LAYER, have + tokens, in_spare_time=True)
 
 
 def reused_share(node, chats, share, *, after_turn=lambda _tokens: None):
@@ -305,20 +293,19 @@ def test_single_requests_that_flood_the_cache_give_way_to_a_copy():
 
 
 def test_a_pool_shrinks_for_a_copy_only_when_no_answer_runs():
-    node = Node()
-    node.turn(0, 15_000)
-    node.now += LIVE_CHAT_TTL_S
+    node = Node(cells=True)
+    node.begin(0, 15_000)
     node.begin(1, 100)
+    node.sessions.drop("0", {})
     with pytest.raises(Busy):
         node.copy("c", 3000)
     node.end(1)
-    node.ledger.rest()
-    node.begin(1, 130)
     node.copy("c", 3000)
+    assert node.turn(1, 130).have == 120
 
 
 @pytest.mark.parametrize("share", [0.3, 0.5, 0.66, 0.85])
-def test_copies_between_the_turns_cost_no_chat_and_few_resizes(share):
+def test_copies_between_the_turns_cost_no_chat(share):
     node = Node()
 
     def stand_by(tokens):
@@ -327,7 +314,6 @@ def test_copies_between_the_turns_cost_no_chat_and_few_resizes(share):
         node.store.end(str(node.now), keep=True)
 
     assert reused_share(node, 3, share, after_turn=stand_by) == 1.0
-    assert node.pool.resizes <= 6
 
 
 def test_a_passing_copy_needs_no_space_until_it_is_large(monkeypatch):
@@ -391,15 +377,16 @@ def test_old_prompts_leave_live_chats_the_places_of_recurrent_checkpoints(monkey
 
 
 def test_a_pool_gives_memory_to_a_spare_only_between_answers():
-    node = Node()
-    told = []
-    node.pool.limit_caches = lambda space_bytes, *_: told.append(space_bytes)
-    node.begin(0, 1000)
+    node = Node(cells=True)
+    node.begin(0, 12_000)
+    node.begin(1, 100)
+    node.sessions.drop("0", {})
     node.ledger.limit_bytes = BUDGET // 2
     node.ledger.settle()
-    assert told[-1] == BUDGET
-    node.begin(1, 1000)
-    assert BUDGET // 4 < told[-1] <= BUDGET // 2
+    assert node.ledger.held_bytes > BUDGET // 2
+    node.end(1)
+    assert node.ledger.held_bytes <= BUDGET // 2
+    assert node.turn(1, 130).have == 120
 
 
 @pytest.mark.parametrize(("fixed_bytes", "copy_fits"), [(BUDGET // 5, True), (BUDGET // 2, False)])
@@ -408,7 +395,6 @@ def test_a_spare_gets_the_memory_of_old_prompts_and_of_no_live_chat(fixed_bytes,
     node.turn(9, 3000)
     node.now += LIVE_CHAT_TTL_S
     node.ledger.reserve = CopyReserve(fixed_bytes, 1.0)
-    node.ledger.limit_bytes = BUDGET // 4
     assert reused_share(node, 3, 0.6) == 1.0
     assert (node.turn(9, 3030).have == 0) == copy_fits
 
@@ -439,7 +425,13 @@ def test_the_first_of_two_takeovers_leaves_the_other_its_copy(have_ended):
 class Sums(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
-        self.nodes = [Node(), Node(Recurrent, cache_limit=9000), Node(Plain, pooled=False), Node(borrows=True)]
+        self.nodes = [
+            Node(),
+            Node(cells=True),
+            Node(Recurrent, cache_limit=9000),
+            Node(Plain, pooled=False),
+            Node(borrows=True),
+        ]
 
     @rule(chat=st.integers(0, 4), tokens=st.integers(30, 12_000), ends=st.booleans())
     def ask(self, chat, tokens, ends):
@@ -468,7 +460,6 @@ class Sums(RuleBasedStateMachine):
         for node in self.nodes:
             node.now += seconds
             node.sessions.expire(node.now)
-            node.ledger.rest()
 
     @rule(limit_bytes=st.none() | st.integers(0, BUDGET))
     def limit(self, limit_bytes):
@@ -507,11 +498,22 @@ Sums.TestCase.settings = settings(max_examples=80, stateful_step_count=40, deadl
 TestSums = pytest.mark.slow(Sums.TestCase)
 
 
-def test_a_pool_that_grows_ahead_of_a_failover_leaves_space_for_the_copy():
-    node = Node()
-    node.copy("chat", BUDGET // 4)
-    assert node.pool.resizes == 1
-    assert node.pool.standby_bytes >= BUDGET // 4
+def test_a_pool_takes_no_headroom_from_a_replicated_cache():
+    node = Node(cells=True)
+    node.copy("chat", BUDGET // 2)
+    node.begin(0, 2 * BUDGET // 5)
+    assert node.ledger.total(Use.COPY) >= BUDGET // 2
+
+
+def test_only_a_stage_that_copies_its_replicated_caches_needs_their_memory_twice():
+    def replicate(node):
+        for _ in range(9):
+            node.copy("chat", BUDGET // 10)
+
+    replicate(Node())
+    replicate(Node(cells=True))
+    with pytest.raises(Busy):
+        replicate(Node(pooled=False))
 
 
 def booked(node, use, size_bytes):
@@ -519,26 +521,13 @@ def booked(node, use, size_bytes):
     node.ledger.settle()
 
 
-def test_sessions_that_share_their_cells_take_a_spares_memory_only_when_the_pool_grows():
+def test_running_sessions_claim_their_memory_from_a_spare_and_old_prompts_do_not():
     node = Node()
     node.ledger.reserve = CopyReserve(BUDGET // 10, 1.0)
-    node.begin(0, BUDGET // 3)
-    booked(node, Use.SESSION, BUDGET // 3)
-    assert node.ledger.claimed_bytes == node.pool.pool_bytes < 0.6 * BUDGET
-    node.pool.fill()
-    assert node.ledger.claimed_bytes > 0.8 * BUDGET
-
-
-def test_what_a_reduced_budget_evicts_is_not_reserved_afterwards():
-    node = Node()
-    node.ledger.reserve = CopyReserve(BUDGET // 10, 1.0)
-    node.begin(0, BUDGET // 3)
-    node.ledger.budget_bytes = BUDGET // 2
-    booked(node, Use.CACHED, BUDGET // 3)
-    node.ledger.budget_bytes = BUDGET
-    node.end(0)
-    node.ledger.settle()
-    assert node.ledger.space_bytes <= BUDGET - node.ledger.reserve.beside(BUDGET // 3)
+    node.turn(0, BUDGET // 2)
+    node.now += LIVE_CHAT_TTL_S
+    node.begin(1, BUDGET // 8)
+    assert BUDGET // 8 < node.ledger.claimed_bytes < BUDGET // 3 < node.ledger.held_bytes
 
 
 def test_a_restored_cache_gives_way_to_a_spare_that_starts_during_its_session():

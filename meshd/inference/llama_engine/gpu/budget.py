@@ -7,9 +7,8 @@ are in bytes, and the module is single-threaded.
 
 This differs from ``llama-server --fit`` as follows:
 
-* llama-server shrinks the context to 4,096 tokens before it moves weights to RAM. meshd keeps the full context, and
-  swaps sessions to disk while weights move. In the prefix cache, only the latest conversation may displace weights,
-  which move back when the node is idle.
+* llama-server shrinks the context to 4,096 tokens before it moves weights to RAM. meshd keeps the full context.
+  Cached chats are parked in RAM before they would displace weights, which move back when the node is idle.
 * Recurrent layers keep at least 13 states on the GPU, for sessions and checkpoints. llama-server keeps 4, which leaves
   space for more experts.
 * If only some of a layer's expert tensors fit, the one with the widest output is offloaded first, because that output
@@ -45,6 +44,7 @@ from meshd.models.sizes.offload import (
     shares_of,
     weights_on,
 )
+from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 # This much GPU memory is left free, or `_MARGIN_FRACTION` of the limit if that is less.
@@ -86,6 +86,12 @@ class GpuBudget:
         self._available = list(self._limits)
         self._failures = 0
         self._resets = max(limit.resets for limit in limits)
+
+    @property
+    def ram_bytes(self) -> int:
+        """The RAM that cached chats and replicated caches may take, although the node's capacity includes GPU memory."""
+        is_unified = all(gpu_named(name)[0].integrated for name in self.names)
+        return sys.maxsize if is_unified else device.memory().free // 2
 
     def set_aside(self, size: int) -> str:
         """Reserve GPU memory for a draft head. Returns the GPU's name, or "" if the head is too large."""
@@ -247,7 +253,7 @@ class SegmentOffload:
 
     @property
     def on_one_gpu(self) -> bool:
-        devices = {device for place in self.places for device in (place.device, *place.experts)}
+        devices = {each for place in self.places for each in (place.device, *place.experts)}
         return len(devices) == 1 and RAM not in devices
 
     @property

@@ -77,9 +77,11 @@ class _Session(Protocol):
     """A session with checkpoints.
 
     ``checkpoints`` is sorted by position, and sessions with a common prefix share its entries. ``first_draft_position`` is the
-    position of the first draft token, if the latest pass had any.
+    position of the first draft token, if the latest pass had any. ``cached_at`` ranks the cached chats by age, and is 0
+    for a running session.
     """
 
+    cached_at: int
     checkpoints: list[StateCheckpoint]
     first_draft_position: int | None
 
@@ -234,6 +236,12 @@ class Sequences:
         number = self._lend(session)
         self._sessions[number] = session
         return number
+
+    def cached(self) -> list[int]:
+        """Return the sequences of the cached chats, newest first."""
+        self.tidy()
+        ranks = {number: each.cached_at for number, each in self._sessions.items() if each.cached_at}
+        return sorted(ranks, key=ranks.__getitem__, reverse=True)
 
     @property
     def checkpoint_capacity(self) -> int:

@@ -7,7 +7,7 @@
 
 `variants.py` chooses the implementation, along with the stage's budget (`memory.py`) and session class (`states.py`).
 Two things are chosen independently: the data type (`value_types.py`), and whether the keys and values are in meshd's
-blocks (`paged_pool.py`) or in llama.cpp's cells (`pool.py`). The stage assigns sequence ids, which are the same in all
+blocks (`paged_pool.py`) or in llama.cpp's cells (`parking_pool.py`). The stage assigns sequence ids, which are the same in all
 its segments. All implementations are single-threaded.
 """
 

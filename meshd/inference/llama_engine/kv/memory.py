@@ -1,12 +1,13 @@
-"""Accounts for a stage's KV memory: computes what each session costs, and limits the size of the KV pools.
+"""Accounts for a stage's KV memory: computes what each session costs, and limits the size of any pools of cells.
 
 The module is single-threaded.
 """
 
 from __future__ import annotations
 
-import math
+import itertools
 import weakref
+from abc import ABC, abstractmethod
 from contextlib import suppress
 from typing import Protocol, cast
 
@@ -14,7 +15,8 @@ from meshd.errors import Busy
 from meshd.inference.llama_engine.kv.boundary_log import LogStore
 from meshd.inference.llama_engine.kv.checkpoints import Sequences
 from meshd.inference.llama_engine.kv.paged_pool import PagedPool
-from meshd.inference.llama_engine.kv.pool import DROPPED_SEQUENCE, KV_CELL_GRANULARITY, PASS_ROWS
+from meshd.inference.llama_engine.kv.parking_pool import ParkingPool
+from meshd.inference.llama_engine.kv.pool import DROPPED_SEQUENCE, KV_CELL_GRANULARITY, PASS_ROWS, Pool
 from meshd.inference.llama_engine.kv.sequence_tables import WindowTables
 from meshd.inference.llama_engine.segment import Segments
 from meshd.inference.llama_engine.stage_plan import StagePlan
@@ -31,7 +33,7 @@ class _Logging(Protocol):
     def log_bytes(self) -> int: ...
 
 
-class KvMemory:
+class KvMemory(ABC):
     """Keeps the KV caches of a stage's ``segments`` within a budget of ``kv_bytes``.
 
     Each token occupies one KV cell, and ``cost`` gives the size of a cell.
@@ -43,16 +45,13 @@ class KvMemory:
         self.logs = LogStore(plan.row_bytes, MAX_LOG_BYTES, segments.folder)
         self.kv_bytes = kv_bytes
         self.sequences = Sequences(range(DROPPED_SEQUENCE + 1, plan.sequences - 1), segments.forget)
+        self.retirements = itertools.count(1)  # This numbers the chats in the order in which they are cached.
         self._most_cells = plan.cells_in(kv_bytes, cost)
         self._full_cost = cost
         self.cost = cost.amortised(self._most_cells)
         # These sessions stop before the model's last layer, so they log their output hidden states for failover. Those
         # logs are charged separately (see `extra_log_bytes`).
         self._sessions_with_logs = weakref.WeakSet[_Logging]()
-        self._log_cells = 0  # The logged hidden states take as much memory as this many KV cells.
-        self._lent_cells = 0  # Another engine on this node may use this much of the budget, counted in KV cells.
-        # This much of the budget, counted in KV cells, is reserved for replicas of other nodes' KV caches.
-        self._standby_cells = 0
 
     def charge_for(self, tokens: int) -> int:
         """Return the bytes of the KV budget that a session of ``tokens`` is charged.
@@ -71,6 +70,10 @@ class KvMemory:
     def _bytes_of(self, tokens: int) -> int:
         return self.cost.of(tokens)
 
+    def shares_prefix(self, _sequence: int, /) -> bool:
+        """Whether a session that continues this sequence would share its memory."""
+        return True
+
     def shared_bytes(self, tokens: int, more: int) -> int:
         """Return how many bytes of the KV budget a session shares with a new session that reuses its prefix.
 
@@ -78,8 +81,6 @@ class KvMemory:
         append. The logged output hidden states are not shared, nor is the part of the sliding window that the new
         session moves past.
         """
-        if not self.segments.first.kv.pool.shares_cells:
-            return 0
         cost = self.cost
         common_bytes = cost.of(tokens) - tokens * cost.log_bytes - min(more, tokens, cost.kept) * cost.window_bytes
         return max(0, common_bytes) * self.kv_bytes // self._bytes_of(self._longest)
@@ -98,18 +99,23 @@ class KvMemory:
         self._sessions_with_logs.add(session)
 
     @property
+    @abstractmethod
     def blocks(self) -> BlockStore | None:
-        """The store of a paged KV cache, or None."""
-        return None
+        """The store whose blocks a session can adopt, or None."""
 
+    @abstractmethod
     def use_blocks(self, blocks: BlockStore) -> None:
-        """Make a paged KV cache that has no sessions continue with another store for the same layers."""
+        """Make a KV cache that has no sessions continue with another store for the same layers."""
 
     @property
+    @abstractmethod
     def pool_bytes(self) -> int:
-        """The bytes allocated for sessions, whether they use them or not."""
-        cells = max(pool.cells for pool in self.segments.pools())
-        return self._states_bytes + self._full_cost.amortised(cells).lasting_bytes * cells + self._logs_bytes
+        """The bytes allocated for sessions and cached chats, whether they use them or not."""
+
+    @property
+    def reserved_bytes(self) -> int:
+        """The bytes of the budget that only running sessions can use, and which stay allocated without them."""
+        return 0
 
     @property
     def _states_bytes(self) -> int:
@@ -120,7 +126,7 @@ class KvMemory:
         """The size in bytes of the sliding-window checkpoints, which are not charged to any session."""
         return 0
 
-    def drop_checkpoints(self, *, marks: bool) -> None:
+    def drop_checkpoints(self, *, marks: bool) -> None:  # noqa: B027  # Only sliding windows have checkpoints.
         """Free the sliding-window checkpoints that are not at a cache breakpoint.
 
         If ``marks`` is true, also free checkpoints at cache breakpoints (`WindowTables.drop_marks`).
@@ -131,84 +137,114 @@ class KvMemory:
         return {}
 
     def resize(self, kv_bytes: int) -> None:
-        """Change the KV memory budget to ``kv_bytes``, and shrink the pools that exceed it if possible."""
+        """Change the KV memory budget to ``kv_bytes``."""
         self.kv_bytes = kv_bytes
         self._most_cells = self.plan.cells_in(kv_bytes, self._full_cost)
         self.cost = self._full_cost.amortised(self._most_cells)
-        self.segments.limit(self._most_cells)
-        # Reset the memory lent to other engines. The worker's KV ledger will call `limit` again for the new budget.
-        self._lent_cells = 0
-        self._limit_pools()
-        self.enforce_limit()
 
-    def limit(self, limit_bytes: int, standby_bytes: int, /) -> None:
-        """Limit the growth of the KV pools to ``limit_bytes``, less ``standby_bytes`` for replicated KV caches.
+    @abstractmethod
+    def require_space(self, rows: int, /) -> None:
+        """Raise Busy if the budget has no space for ``rows`` tokens that the ledger has not reserved."""
 
-        This implements `worker.stage.PooledStage.limit_caches`.
-        """
-        lent_bytes = max(0, self.kv_bytes - limit_bytes)
-        # Round down the memory given to other engines, so that the pool keeps a cell for every token of the admitted
-        # sessions.
-        self._lent_cells = KV_CELL_GRANULARITY * math.floor(self._grains_in(lent_bytes))
-        outside_cells = KV_CELL_GRANULARITY * math.ceil(self._grains_in(lent_bytes + standby_bytes))
-        self._standby_cells = outside_cells - self._lent_cells if standby_bytes else 0
-        self._limit_pools()
+    # The remaining methods size the pools of cells. Blocks need none of that.
+
+    def reserve(self, _layers: LayerRange, _tokens: int, _have: int, _sequence: int | None = None, /) -> None:
+        """Make space for the session with this sequence to grow to a number of tokens. Raises Busy."""
+        return
+
+    def limit(self, _spare_bytes: int, /) -> None:
+        """Limit the headroom that the pools take when they are resized."""
+        return
+
+    def shrink(self) -> None:
+        """Shrink the pools that are mostly unused or over their limit. If that fails, they stay as they are."""
+        return
 
     def make_space_for_logs(self) -> None:
-        """Reduce the KV pools' size limit by the memory of the hidden states that sessions log for failover.
+        """Keep the pools out of the memory of the hidden states that sessions log for failover."""
+        return
 
-        Charging that memory to the sessions is not enough to stay within the budget, because a pool does not shrink
-        when a session finishes.
-        """
+
+class CellMemory(KvMemory):
+    """The KV memory budget of a stage whose running sessions are in llama.cpp's cells.
+
+    At most ``ram_bytes`` of the budget are in RAM, where they can hold blocks. The rest is GPU memory.
+    """
+
+    def __init__(self, plan: StagePlan, segments: Segments, kv_bytes: int, ram_bytes: int) -> None:
+        super().__init__(plan, segments, plan.cost, kv_bytes)
+        self._ram_bytes = ram_bytes
+        self._log_cells = 0  # The logged hidden states take as much memory as this many KV cells.
+
+    def shares_prefix(self, sequence: int, /) -> bool:
+        return all(pool.shares_prefix(sequence) for pool in self.segments.pools())
+
+    @property
+    def blocks(self) -> BlockStore | None:
+        stores = [pool.store if isinstance(pool, ParkingPool) else None for pool in self.segments.pools()]
+        pools = {layer: pool for store in stores if store for layer, pool in store.pools.items()}
+        return BlockStore(pools) if all(stores) else None
+
+    def use_blocks(self, blocks: BlockStore) -> None:
+        for pool in self.segments.pools():
+            cast(ParkingPool, pool).use_store(blocks)
+
+    @property
+    def pool_bytes(self) -> int:
+        pools = self.segments.pools()
+        cells = max(pool.cells for pool in pools)
+        cells_bytes = self._full_cost.amortised(cells).lasting_bytes * cells
+        return self._states_bytes + cells_bytes + sum(pool.parked_bytes for pool in pools) + self._logs_bytes
+
+    @property
+    def reserved_bytes(self) -> int:
+        def reserved_by(pool: Pool) -> int:
+            pool_bytes = min(pool.cells, self._most_cells) * self.kv_bytes // self._most_cells
+            return max(pool_bytes, self.kv_bytes - self._ram_bytes) - sum(map(self.charge_for, pool.cached_lengths))
+
+        return max(0, *map(reserved_by, self.segments.pools()))
+
+    def resize(self, kv_bytes: int) -> None:
+        super().resize(kv_bytes)
+        self.segments.limit(self._most_cells)
+        self._limit_pools()
+
+    def require_space(self, _rows: int, /) -> None:
+        """Do nothing, because a pool raises Busy itself when it is full."""
+
+    def reserve(self, layers: LayerRange, tokens: int, have: int, sequence: int | None = None, /) -> None:
+        # The session gets 25 % of headroom. Growing later would stall decode, by 0.5 s at 4,096 cells with SmolLM2.
+        for pool in self.segments.pools(layers):
+            pool.expect(tokens + max(PASS_ROWS, tokens // 4) - have, sequence)
+
+    def limit(self, spare_bytes: int, /) -> None:
+        for pool in self.segments.pools():
+            pool.spare_cells = spare_bytes * self._most_cells // max(1, self.kv_bytes)
+
+    def shrink(self) -> None:
+        self.sequences.tidy()
+        for pool in self.segments.pools():
+            with suppress(Busy):
+                pool.shrink()
+
+    def make_space_for_logs(self) -> None:
+        # Charging that memory to the sessions is not enough, because a pool does not shrink when a session finishes.
         cells = KV_CELL_GRANULARITY * -(-self._logs_bytes // (KV_CELL_GRANULARITY * self.cost.lasting_bytes))
         if cells != self._log_cells:
             self._log_cells = cells
             self._limit_pools()
-            self.enforce_limit()
-
-    def require_space(self, _rows: int, /) -> None:
-        """Raise Busy if the budget has no space for tokens that the ledger has not reserved. A pool checks that itself."""
-
-    def reserve(self, layers: LayerRange, tokens: int, have: int) -> None:
-        """Make space in the KV pools for a session of ``tokens``, plus 25 % headroom.
-
-        Growing later would stall decode, by 0.5 s at 4,096 cells with SmolLM2.
-        """
-        for pool in self.segments.pools(layers):
-            pool.expect(tokens + max(PASS_ROWS, tokens // 4) - have)
-
-    def enforce_limit(self) -> None:
-        """Shrink the pools that exceed a reduced budget, if their sessions now fit in it."""
-        self._shrink_above(self._most_cells - self._log_cells)
-
-    def shrink_to_limit(self) -> None:
-        """Shrink the KV pools if they occupy memory that `limit` has assigned to another engine."""
-        if self._lent_cells:
-            self._shrink_above(self._most_cells - self._log_cells - self._lent_cells)
-
-    def _shrink_above(self, cells: int) -> None:
-        if any(pool.cells > cells for pool in self.segments.pools()):
-            with suppress(Busy):  # Shrinking is retried when the stage is next idle.
-                self.shrink()
-
-    def shrink(self) -> None:
-        """Shrink the KV pools that are mostly unused. Raises Busy."""
-        self.sequences.tidy()
-        self.logs.trim()
-        for pool in self.segments.pools():
-            pool.shrink()
 
     @property
     def _logs_bytes(self) -> int:
         """The total size of the logged output hidden states that are not included in the cost of KV cells."""
         return min(sum(session.log_bytes for session in self._sessions_with_logs), MAX_LOG_BYTES)
 
-    def _grains_in(self, charge_bytes: int) -> float:
-        return self._most_cells * charge_bytes / (KV_CELL_GRANULARITY * max(1, self.kv_bytes))
-
     def _limit_pools(self) -> None:
-        for pool in self.segments.pools():
-            pool.soft_limit = self._most_cells - self._log_cells - self._lent_cells - self._standby_cells
+        pools = self.segments.pools()
+        for pool in pools:
+            pool.soft_limit = self._most_cells - self._log_cells
+        if any(pool.cells > pool.soft_limit for pool in pools):
+            self.shrink()
 
 
 class PagedMemory(KvMemory):

@@ -1,7 +1,7 @@
 """A segment's paged KV cache, in which attention reads meshd's blocks in place (`graph/paged_attention.py`).
 
 llama.cpp still builds the graphs and stores the recurrent states, but its own KV cache stays empty: each pass gets a
-few cells there, which are never written and are freed before the next pass. `pool.py` is the alternative, for graphs
+few cells there, which are never written and are freed before the next pass. `parking_pool.py` is the alternative, for graphs
 that need llama.cpp's cells. The module is single-threaded.
 """
 
@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
-from typing import ClassVar
 
 from meshd import system
 from meshd.errors import EngineFailed
@@ -31,7 +30,7 @@ from meshd.inference.llama_engine.kv.sequence_tables import SequenceTables, Wind
 from meshd.inference.llama_engine.library import Context
 from meshd.inference.worker.copying_stage import Bytes, StateRows
 from meshd.inference.worker.kv.block_pool import BlockPool, Heads
-from meshd.inference.worker.kv.block_table import BlockStore, StoredPlanes
+from meshd.inference.worker.kv.block_table import BlockStore
 from meshd.models.sizes.kv_budget import SlidingWindow
 
 
@@ -59,8 +58,6 @@ class PagedPool:
     ``new_context`` creates a context with a given number of cells. Raises UnsupportedAccess if its graph cannot use
     blocks.
     """
-
-    shares_cells: ClassVar[bool] = True
 
     def __init__(self, new_context: Callable[[int], Context], shape: PagedShape) -> None:
         self._new_context = new_context
@@ -160,8 +157,8 @@ class PagedPool:
         for sequence, state in states.items():
             self._load(sequence, state.data)
 
-    def rest(self) -> None:
-        """Do nothing, because blocks are freed with their sequences."""
+    def make_space(self, _rows: int, /) -> None:
+        """Do nothing, because `begin` has freed all cells."""
 
     # --- sequences ----------------------------------------------------------------------------------------------------
 
@@ -197,20 +194,9 @@ class PagedPool:
         return [(block, layer) for block, layer in self._attention.layers.items() if layer >= 0]
 
     def write(self, sequence: int, first_layer: int, rows: StateRows) -> None:
-        """Append a chunk of a replicated KV cache, whose planes begin at ``first_layer``. Raises Busy.
-
-        A chunk that is already in this cache's blocks is adopted without a copy.
-        """
-        end = rows.start + rows.n
-        stored = rows.planes.tables if isinstance(rows.planes, StoredPlanes) else {}
-        layers = range(first_layer, first_layer + len(rows.planes))
-        for pool, tables in self._tables.items():
-            if pool in stored:
-                tables[sequence].adopt(stored[pool], pool.layers.intersection(layers), rows.start, end)
-            else:
-                planes = ((layer, rows.planes[layer - first_layer]) for layer in layers if layer in pool.layers)
-                tables[sequence].write(rows.start, end, {layer: plane for layer, plane in planes if plane})
-            tables.grown(sequence, end)
+        """Append a chunk of a replicated KV cache, whose planes begin at ``first_layer``. Raises Busy."""
+        for tables in self._tables.values():
+            tables.write(sequence, first_layer, rows)
 
     def write_state(self, sequence: int, data: Bytes) -> None:
         """Give a sequence the recurrent state of the serialised sequence ``data``, which has a single token."""

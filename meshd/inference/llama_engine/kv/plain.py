@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial
-from typing import ClassVar
+from typing import ClassVar, cast
 
 import numpy as np
 
@@ -24,7 +24,8 @@ from meshd.inference.llama_engine.graph.top_k import StableTopK
 from meshd.inference.llama_engine.kv.inferred_format import RangeFormat
 from meshd.inference.llama_engine.kv.interface import SegmentKv
 from meshd.inference.llama_engine.kv.paged_pool import PagedPool, PagedShape
-from meshd.inference.llama_engine.kv.pool import DROPPED_SEQUENCE, PASS_ROWS, Pool, PoolShape
+from meshd.inference.llama_engine.kv.parking_pool import ParkingPool, StateLayout
+from meshd.inference.llama_engine.kv.pool import PASS_ROWS, Pool, PoolShape
 from meshd.inference.llama_engine.kv.state_fields import SAMPLE_POSITIONS, StateSample, infer_fields, require
 from meshd.inference.llama_engine.kv.state_format import SAMPLE_POSITION, SequenceFormat
 from meshd.inference.llama_engine.library import Context
@@ -57,25 +58,29 @@ class PlainKv(SegmentKv):
         self._most_rows = weights.pass_rows
         self._most_outputs = weights.most_outputs
         self._passing = settings.sequences - 1  # KV data is imported and exported through this scratch sequence.
-        self.pool = self._paged_pool() or self._new_pool(
-            PoolShape(
-                cell_bytes=settings.kv_type.bytes_of(max(1, cached_values(settings.metadata, blocks.layout.blocks))),
-                passing=self._passing,
-                attention_span=attention_span(settings.metadata),
-                recurrent=self.is_recurrent,
-                before_growth=settings.before_growth,
-                after_resize=settings.after_resize,
-                fitting_cells=weights.fitting_cells,
-                first_cells=weights.first_cells,
-            )
+        layers = blocks.layers
+        self._layers = {block: layers.start + index for block, index in blocks.of(layers).items()}
+        self.pool = self._new_pool()
+
+    def _pool_shape(self) -> PoolShape:
+        settings = self._settings
+        return PoolShape(
+            cell_bytes=settings.kv_type.bytes_of(max(1, cached_values(settings.metadata, self._blocks.layout.blocks))),
+            passing=self._passing,
+            attention_span=attention_span(settings.metadata),
+            recurrent=self.is_recurrent,
+            cached=settings.cached,
+            before_growth=settings.before_growth,
+            after_resize=settings.after_resize,
+            fitting_cells=self._weights.fitting_cells,
+            first_cells=self._weights.first_cells,
         )
 
     def _paged_pool(self) -> PagedPool | None:
         """Return a paged cache, or None if the settings or the model's graph rule one out."""
         settings = self._settings
-        layers = self._blocks.layers
         shape = PagedShape(
-            layers={block: layers.start + index for block, index in self._blocks.of(layers).items()},
+            layers=self._layers,
             passing=self._passing,
             recurrent=self.is_recurrent,
             window=settings.window,
@@ -101,11 +106,11 @@ class PlainKv(SegmentKv):
             raise Busy(f"full: no memory for a pass of {rows} rows")
 
     def run(self, what: Pass, part: GraphPart, rows: Array, wanted: list[bool]) -> Array:
+        self.pool.begin(what, wanted)
         selected = self._select(what)
         try:
-            self.pool.begin(what, wanted)
             out = self.pool.context.run(selected, part, rows, wanted)
-            if out is None and isinstance(self.pool, Pool):
+            if out is None:
                 self.pool.make_space(len(rows))
                 out = self.pool.context.run(self._select(what), part, rows, wanted)
         finally:  # Even a failed pass may have allocated cells, which `forget` must be able to free.
@@ -132,8 +137,16 @@ class PlainKv(SegmentKv):
 
     # --- Hooks that subclasses override ---
 
-    def _new_pool(self, shape: PoolShape) -> Pool:
-        return Pool(self._new_context, shape, self._settings.most_cells, self._settings.folder)
+    def _new_pool(self) -> PagedPool | Pool:
+        settings = self._settings
+        return self._paged_pool() or ParkingPool(
+            self._new_context,
+            self._pool_shape(),
+            settings.most_cells,
+            settings.folder,
+            layers=self._layers,
+            layout=lambda: self._format,
+        )
 
     def _context_maker(self, cells: int) -> partial[Context]:
         """Return a factory that takes a model and makes a llama.cpp context with ``cells`` KV cells."""
@@ -175,50 +188,24 @@ class PlainKv(SegmentKv):
         return self._format.widths.get(block, 0), self._format.snapshot_bytes.get(block, 0)
 
     def read(self, sequence: int, start: int, end: int) -> Mapping[int, Bytes]:
-        if isinstance(self.pool, PagedPool):
-            return self.pool.read(sequence, start, end)
-        return {block: plane.ravel().data for block, plane in self._read_pool(sequence, start, end).items()}
+        return self._in_blocks.read(sequence, start, end)
 
     def snapshots(self, _sequence: int, _position: int, _holder: int, /) -> dict[int, Bytes]:
         return {}
 
     def write(self, sequence: int, layers: LayerRange, rows: StateRows, end: int) -> None:
-        blocks = self._blocks.of(layers).items()
-        snapshots = {block: rows.snapshots[index] for block, index in blocks}
-        if isinstance(self.pool, PagedPool):
-            self.pool.write(sequence, layers.start, rows)
-            if self.is_recurrent and rows.start + rows.n == end:
-                self.pool.write_state(sequence, self._format.join(end - 1, 1, {}, snapshots))
-            return
-        data = self._format.join(rows.start, rows.n, {block: rows.planes[index] for block, index in blocks}, snapshots)
-        if not self.pool.context.write_sequence(self._passing, data):
-            self.pool.context.forget(self._passing)
-            self.pool.make_space(end - rows.start)
-            if not self.pool.context.write_sequence(self._passing, data):
-                raise Busy("full: no memory for a replicated KV cache")
-        self.pool.context.share(self._passing, sequence, 0)
-        self.pool.context.forget(self._passing)
-        self.pool.added([sequence] * rows.n)
+        self._in_blocks.write(sequence, layers.start, rows)
+        if self.is_recurrent and rows.start + rows.n == end:
+            snapshots = {block: rows.snapshots[index] for block, index in self._blocks.of(layers).items()}
+            self._in_blocks.write_state(sequence, self._format.join(end - 1, 1, {}, snapshots))
 
-    def _read_pool(self, sequence: int, start: int, end: int) -> dict[int, Array]:
-        form = self._format
-        self.pool.context.share(sequence, self._passing, start, end)
-        # Sharing from a sequence without recurrent state clears that state, so that only KV is exported.
-        self.pool.context.share(DROPPED_SEQUENCE, self._passing, 0, 0)
-        data = self.pool.context.read_sequence(self._passing)
-        self.pool.context.forget(self._passing)
-        if (found := form.split(data, start, end - start)) is not None:
-            return found
-        if end - start == 1:
-            raise EngineFailed(f"llama.cpp has no keys for position {start}")
-        # llama.cpp omits tokens outside the sliding window of the last requested position, so read in halves.
-        middle = (start + end) // 2
-        early = self._read_pool(sequence, start, middle)
-        late = self._read_pool(sequence, middle, end)
-        return {block: np.concatenate([early[block], late[block]]) for block in early}
+    @property
+    def _in_blocks(self) -> PagedPool | ParkingPool:
+        """The pool that `_new_pool` has returned. A subclass with another pool overrides `read` and `write`."""
+        return cast(PagedPool | ParkingPool, self.pool)
 
     @cached_property
-    def _format(self) -> SequenceFormat | RangeFormat:
+    def _format(self) -> StateLayout:
         """The format in which llama.cpp serialises a sequence of this slice. Raises EngineFailed if it is unknown."""
         try:
             return self._common_format

@@ -1,38 +1,36 @@
 """The pool of llama.cpp's KV cache cells that a segment's sessions share, with its resizing and compaction.
 
-It serves the graphs that cannot read meshd's blocks (`paged_pool.py`): those on GPUs, and those with indexers.
+It serves the graphs that cannot read meshd's blocks (`paged_pool.py`). Its subclasses keep cached chats outside the
+cells: `parking_pool.py` for GPUs and indexers, and `swapping_pool.py` for models that hold one session at a time.
 
 Attention sums in cell order, so the cells of dropped tokens are not reused at once. Otherwise a session's next token
 could be placed before its earlier ones, which would change the rounding of all later results. A full pool is compacted
 in order, and enlarged if that frees too little.
 
 A pool is fully resident once created, so two pools never coexist. Compaction moves a few megabytes at a time within the
-pool. Resizing spools the cells to a temporary file, and uses memory only if the file cannot be written. The module is
-single-threaded.
+pool. A resize holds the cells in a transfer buffer meanwhile. The module is single-threaded.
 """
 
 from __future__ import annotations
 
-import contextlib
-import io
-import logging
-import tempfile
 import time
 from array import array
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import chain, pairwise
 from pathlib import Path
-from typing import IO, ClassVar, Final
+from typing import Final
 
 import numpy as np
 
-from meshd.errors import Busy, EngineFailed
+from meshd.errors import EngineFailed
 from meshd.inference.engine import PoolResize
 from meshd.inference.llama_engine.graph.passes import Pass
+from meshd.inference.llama_engine.kv.transfer_buffer import buffered, fits_in_ram
 from meshd.inference.llama_engine.library import Context
-from meshd.system import device
+from meshd.inference.worker.copying_stage import Bytes
+from meshd.planning.node_memory import MIN_POOL_GROWTH
 from meshd.vocabulary import MB
 
 # The KV cells of removed tokens are assigned to this reserved sequence id, so that llama.cpp does not reuse them before
@@ -45,16 +43,8 @@ PASS_ROWS: Final = 64
 KV_CELL_GRANULARITY: Final = 256  # llama.cpp rounds the KV cache size up to a multiple of this many cells.
 UNLIMITED_CELLS: Final = 1 << 30
 _GROW_THRESHOLD: Final = 0.75  # A pool grows when more than this fraction of it is needed.
-_NEAR_LIMIT_FRACTION: Final = (
-    # A KV pool that would grow beyond this fraction of its limit grows to the full limit, because the remainder would
-    # be too small for replicated KV caches.
-    0.8
-)
 _GROWTH_FACTOR: Final = 1.5  # A resized pool gets this many times the cells that it needs.
 _MOVE_BATCH_BYTES: Final = 8 * MB  # Compaction and resizing move about this many bytes at a time.
-_SPOOL_BYTES: Final = 16 * MB  # A resize buffers up to this many bytes in memory before spilling to disk.
-
-_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,15 +52,17 @@ class PoolShape:
     """The parameters that control how a pool sizes and moves its cells.
 
     ``passing`` is a scratch sequence that no session uses. ``attention_span`` is the sliding window size, or 0.
-    ``before_growth`` lets other caches release memory, and is called after `Pool.cells` has been set to the new size.
-    Growing beyond ``fitting_cells`` pushes weights off a GPU, so the pool does that only when it must. ``first_cells``
-    caps the initial size.
+    ``cached`` returns the sequences of the cached chats, newest first. ``before_growth`` may evict any of them, and is
+    called once `Pool.cells` and `Pool.cached_lengths` have their new values. Growing beyond
+    ``fitting_cells`` pushes weights off a GPU, so the pool does that only when it must. ``first_cells`` caps the
+    initial size.
     """
 
     cell_bytes: int
     passing: int
     attention_span: int
     recurrent: bool
+    cached: Callable[[], Sequence[int]]
     before_growth: Callable[[], None]
     after_resize: Callable[[PoolResize], None]
     fitting_cells: Callable[[], int] = lambda: UNLIMITED_CELLS
@@ -96,22 +88,21 @@ class Pool:
     """Manages the KV cells of one llama.cpp context, compacting and resizing them as needed.
 
     ``new_context`` creates a context with a given number of cells, and temporary files go in ``folder``. The pool never
-    exceeds ``most_cells``, and exceeds ``soft_limit`` only if its tokens would not fit otherwise.
+    exceeds ``most_cells``, and exceeds ``soft_limit`` only if its tokens would not fit otherwise. ``spare_cells`` is the
+    memory beside the pool that no live chat or replicated cache needs, of which it takes at most half for headroom.
     """
-
-    shares_cells: ClassVar[bool] = True  # If true, sequences with a common prefix share their cells.
 
     def __init__(self, new_context: Callable[[int], Context], shape: PoolShape, most_cells: int, folder: Path) -> None:
         self._new_context, self._shape, self._folder = new_context, shape, folder
         self.most_cells = most_cells
-        self.soft_limit = UNLIMITED_CELLS
-        self.cells = self._fewest
+        self.soft_limit = self.spare_cells = UNLIMITED_CELLS
+        self.cells = min(self._fewest, shape.fitting_cells())
         self.context = new_context(self.cells)
         # Each cell has a serial number that increases with its index in the pool. llama.cpp may reorder the rows of a
         # pass, so each pass gets its own block of `PASS_ROWS` numbers, and a block always moves as a whole.
         # The cells' serial numbers are indexed by sequence id, then by position.
         self._serials: dict[int, array[int]] = {}
-        self._checkpoints: set[int] = set()  # These sequences have a recurrent state but no cells.
+        self._sequences: set[int] = set()  # These may have a recurrent state, even if they have no cells.
         self._next = 0
         self._first_dropped: int | None = None
         self.used = 0  # This is an upper bound on the number of occupied cells.
@@ -121,8 +112,22 @@ class Pool:
         """The number of KV cells that belong to at least one sequence."""
         return len(self._live())
 
-    def begin(self, what: Pass, wanted: Sequence[bool]) -> None:
-        """Prepare for a pass. This pool does nothing, because llama.cpp finds the cells."""
+    @property
+    def cached_lengths(self) -> list[int]:
+        """The number of cells that each cached chat has, unless a running session shares them."""
+        return []
+
+    @property
+    def parked_bytes(self) -> int:
+        """The size of the sequences that are stored outside the cells."""
+        return 0
+
+    def shares_prefix(self, _sequence: int, /) -> bool:
+        """Whether a session that continues this sequence would share its memory."""
+        return False
+
+    def begin(self, _what: Pass, _wanted: Sequence[bool], /) -> None:
+        """Prepare for a pass. Raises Busy."""
 
     def added(self, sequences: Sequence[int]) -> None:
         """Record that llama.cpp has appended one token per entry of ``sequences``, which may contain duplicates."""
@@ -130,21 +135,24 @@ class Pool:
             self._serials.setdefault(sequence, array("q")).append(serial)
         self._next += len(sequences) + -len(sequences) % PASS_ROWS
         self.used += len(sequences)
+        self._sequences.update(sequences)
 
     def share(self, source: int, sequence: int, tokens: int) -> None:
         """Start ``sequence`` by sharing the KV cells of the first ``tokens`` tokens of ``source``.
 
         The two sequences can later be freed in either order.
         """
-        if source in self._serials:
+        if source in self._sequences:
             self.context.share(source, sequence, 0, tokens)
+            self._sequences.add(sequence)
+        if tokens and source in self._serials:
             self._serials[sequence] = self._serials[source][:tokens]
 
     def checkpoint(self, source: int, sequence: int) -> None:
         """Give the empty ``sequence`` the recurrent state of the sequence ``source``, but none of its KV cells."""
-        if source in self._serials:
+        if source in self._sequences:
             self.context.share(source, sequence, 0, 0)
-            self._checkpoints.add(sequence)
+            self._sequences.add(sequence)
 
     def resume(self, checkpoint: int, sequence: int) -> None:
         """Restore the recurrent state in ``checkpoint`` to ``sequence``, whose KV cells must end at that position."""
@@ -155,10 +163,25 @@ class Pool:
 
         The cells of those tokens stay occupied until the pool is compacted.
         """
-        serials = self._serials.get(sequence, array("q"))
-        if sequence in self._checkpoints:
-            self._checkpoints.remove(sequence)
+        self._drop(sequence, start)
+        if not start and sequence in self._sequences:
+            self._sequences.remove(sequence)
             self.context.forget(sequence)
+
+    def undo(self, sequence: int, start: int) -> None:
+        """Remove a sequence's tokens from position ``start`` onwards, but keep its recurrent state."""
+        self._vacate(sequence, start)
+
+    def _vacate(self, sequence: int, start: int = 0) -> None:
+        """Drop a sequence's cells from position ``start`` onwards, but keep its recurrent state."""
+        passing = self._shape.passing
+        self.context.share(sequence, passing, 0, 0)
+        self._drop(sequence, start)
+        self.context.share(passing, sequence, 0, 0)
+        self.context.forget(passing)
+
+    def _drop(self, sequence: int, start: int) -> None:
+        serials = self._serials.get(sequence, array("q"))
         if len(serials) > start:
             # Detach the recurrent state first, because llama.cpp cannot truncate a sequence that has one.
             if self._shape.recurrent:
@@ -171,28 +194,22 @@ class Pool:
         if not serials:
             self._serials.pop(sequence, None)
 
-    def undo(self, sequence: int, start: int) -> None:
-        """Remove a sequence's tokens from position ``start`` onwards, but keep its recurrent state."""
-        passing = self._shape.passing
-        self.context.share(sequence, passing, 0, 0)
-        self.forget(sequence, start)
-        self.context.share(passing, sequence, 0, 0)
-        self.context.forget(passing)
-
-    def expect(self, rows: int) -> None:
-        """Compact or grow the pool in advance if ``rows`` more tokens would not fit.
+    def expect(self, rows: int, _sequence: int | None = None, /) -> None:
+        """Compact or grow the pool in advance if a sequence's ``rows`` more tokens would not fit. Raises Busy.
 
         Nothing is done if the pool is at its size limit and would soon be full again.
         """
-        most = self._limit()
+        most = min(self.most_cells, self.soft_limit, self._shape.fitting_cells())
         if self.used + rows > self.cells and (self.cells < most or self.live + rows <= _GROW_THRESHOLD * most):
             self.make_space(min(rows, most - self.live))
 
     def make_space(self, rows: int) -> None:
         """Compact (defragment) the pool, or enlarge it if it would soon be full again. Raises Busy."""
         needed = self.live + rows
-        if needed > _GROW_THRESHOLD * self.cells and self.cells < self._limit(needed):
-            self._resize(self._grown_size(needed))
+        cells = self._grown_size(needed)
+        is_worthwhile = needed > _GROW_THRESHOLD * self.cells and cells >= MIN_POOL_GROWTH * self.cells
+        if is_worthwhile or min(needed, cells) > self.cells:
+            self._resize(cells)
         else:
             self._compact()
 
@@ -203,12 +220,7 @@ class Pool:
     @property
     def fitted_cells(self) -> int:
         """The number of cells that the pool would get if it were sized for its current tokens."""
-        return max(self._fewest, self._size_for(self.live))
-
-    @property
-    def is_crowded(self) -> bool:
-        """Whether the KV cells in use are close to the number at which weights would have to move off a GPU."""
-        return self.live > _GROW_THRESHOLD * self._shape.fitting_cells()
+        return self._fitted_size(self.live)
 
     def tighten(self) -> None:
         """Move the KV cache into a new context that is sized for its current tokens (`fitted_cells`). Raises Busy."""
@@ -217,33 +229,36 @@ class Pool:
     def rest(self) -> None:
         """Free the memory that only running sessions need. This pool has none."""
 
-    def shrink(self) -> None:
-        """Shrink the pool if it takes more than half of the budget and its sessions need much less. Raises Busy."""
-        most = self.most_cells
-        if 2 * self.cells > self._limit() and (needed := self.live) <= most:
-            cells = max(self._fewest, self._size_for(needed))
-            if 2 * cells <= self.cells or any(
-                cells <= limit < self.cells for limit in (_NEAR_LIMIT_FRACTION * most, self._limit(needed))
-            ):
-                self._resize(cells)
+    def shrink(self, rows: int = 0) -> None:
+        """Shrink the pool if it is far larger than its tokens and ``rows`` more need, or over its limit. Raises Busy.
+
+        A pool that takes at most half of the budget keeps its size while other caches have memory to spare.
+        """
+        most = min(self.most_cells, self.soft_limit)
+        is_harmless = 2 * self.cells <= most and self.spare_cells > 0
+        if is_harmless or (needed := self.live + rows) > self.most_cells:
+            return
+        cells = self._fitted_size(needed)
+        if 2 * cells <= self.cells or cells <= most < self.cells:
+            self._resize(cells)
 
     @property
     def _fewest(self) -> int:
-        return min(self._shape.first_cells, self._size_for(self.most_cells // 8))
+        return min(self._shape.first_cells, self.most_cells, _rounded(int(_GROWTH_FACTOR * (self.most_cells // 8))))
+
+    def _fitted_size(self, needed: int) -> int:
+        return max(min(self._fewest, self._limit(needed)), self._size_for(needed))
 
     def _size_for(self, needed: int) -> int:
-        cells = max(1, int(_GROWTH_FACTOR * needed))
-        return min(cells + -cells % KV_CELL_GRANULARITY, self._limit(needed))
+        return min(_rounded(int(_GROWTH_FACTOR * needed)), self._limit(needed))
 
     def _grown_size(self, needed: int) -> int:
-        """Return the pool's next size: about double, or the limit if doubling would come close to it."""
-        limit = self._limit(needed)
-        doubled = 2 * min(self.cells, needed)
-        cells = max(self._size_for(needed), doubled + -doubled % KV_CELL_GRANULARITY)
-        return limit if cells > _NEAR_LIMIT_FRACTION * limit else cells
+        """Return the pool's next size, which is about double if its limits allow that."""
+        return max(self._size_for(needed), min(_rounded(2 * min(self.cells, needed)), self._limit(needed)))
 
-    def _limit(self, needed: int = 1) -> int:
-        limit = min(self.most_cells, max(self.soft_limit, needed + -needed % KV_CELL_GRANULARITY))
+    def _limit(self, needed: int) -> int:
+        ample = _rounded(max(self.cells + min(self.spare_cells, self.spare_cells // 2), int(MIN_POOL_GROWTH * needed)))
+        limit = min(self.most_cells, max(min(self.soft_limit, ample), _rounded(needed)))
         fitting = self._shape.fitting_cells()
         return min(limit, fitting) if needed <= fitting else limit
 
@@ -274,28 +289,24 @@ class Pool:
 
     def _move_to(self, cells: int) -> None:
         before, self.cells = self.cells, cells
-        self._shape.before_growth()
-        with contextlib.ExitStack() as stack:
-            spool: IO[bytes] = tempfile.SpooledTemporaryFile(_SPOOL_BYTES, dir=str(self._folder))  # noqa: SIM115  # `_close` closes the file.
-            stack.callback(_close, spool)
-            try:
-                states, sizes = self._save(spool)
-            except OSError as error:
-                _close(spool)
-                cause = f"{self._folder} takes no temporary file ({error.strerror})"
-                if not self._fits_in_memory(before):
-                    self.cells = before
-                    raise Busy(f"full: the KV cache cannot be resized: {cause}, and memory is short too") from error
-                _log.warning("the KV cache is resized in memory, because %s", cause)
-                spool = stack.enter_context(io.BytesIO())
-                states, sizes = self._save(spool)
-            self._replace_context(before)
-            for sequence, size in states.items():
-                self._load(sequence, spool.read(size))
-            pieces = iter(sizes)
-            for moves in self._plan(0):
+        context = self.context
+        try:
+            if cells > before:
+                self._shape.before_growth()
+            self._compact()
+            stateful = sorted(self._sequences) if self._shape.recurrent else []
+            moves = [move for moves in self._plan(0) for move in moves]
+            chunks = chain(map(self._read_state, stateful), *map(self._read, moves))
+            in_ram = fits_in_ram((self.used + max(cells - before, 0)) * self._shape.cell_bytes)
+            with buffered(chunks, self._folder, in_ram=in_ram or not moves) as saved:
+                self._replace_context(before)
+                for sequence in stateful:
+                    self._load(sequence, next(saved))
                 for move in moves:
-                    self._write(move, [spool.read(size) for size in next(pieces)])
+                    self._write(move, (next(saved) for _ in self._starts(move)))
+        finally:
+            if self.context is context:
+                self.cells = before
 
     def _replace_context(self, former_cells: int) -> None:
         self.context.close()
@@ -305,29 +316,13 @@ class Pool:
             self.cells = former_cells
             self.context = self._new_context(former_cells)
 
-    def _fits_in_memory(self, former_cells: int) -> bool:
-        """Whether free memory can hold a copy of the live cells in addition to the larger of the old and new pools."""
-        more_cells = self.live + max(self.cells - former_cells, 0)
-        return more_cells * self._shape.cell_bytes <= device.memory().free
-
-    def _save(self, spool: IO[bytes]) -> tuple[dict[int, int], list[list[int]]]:
-        """Write all sequences to the file ``spool`` and rewind it.
-
-        Returns the size in bytes of each sequence's recurrent state, and the sizes of the chunks written for each run
-        of KV cells.
-        """
-        context, passing, states = self.context, self._shape.passing, {}
-        # Compact before writing, so that the current pool is still usable if the write fails on a full disk.
-        self._compact()
-        for sequence in (*self._serials, *self._checkpoints) if self._shape.recurrent else ():
-            context.share(sequence, passing, 0, 0)
-            data = context.read_sequence(passing).tobytes()
-            context.forget(passing)
-            states[sequence] = spool.write(data)
-        windows = _windows(self._serials, self._live(), self._window_cells)
-        sizes = [[spool.write(data) for data in self._read(move)] for moves in windows for move in moves]
-        spool.seek(0)
-        return states, sizes
+    def _read_state(self, sequence: int) -> bytes:
+        """Return a sequence's serialised recurrent state."""
+        passing = self._shape.passing
+        self.context.share(sequence, passing, 0, 0)
+        data: bytes = self.context.read_sequence(passing).tobytes()
+        self.context.forget(passing)
+        return data
 
     @property
     def _window_cells(self) -> int:
@@ -343,18 +338,22 @@ class Pool:
         return _windows(self._serials, live[bisect_left(live, first - first % PASS_ROWS) :], self._window_cells)
 
     # `Context.share` always overwrites the target's recurrent state with the source's, even if the source has none or
-    # the range is empty. The next three methods take care to preserve each sequence's state.
+    # the range is empty. The following methods take care to preserve each sequence's state.
 
-    def _read(self, move: _Move) -> Iterator[bytes]:
-        """Yield the serialised cells of a move, in chunks.
+    def _starts(self, move: _Move) -> range:
+        """Return the positions at which the chunks of a move start, except that the first may start later.
 
         No chunk is longer than the sliding window, because llama.cpp omits tokens outside it. Chunks are also aligned,
         because Llama 4's attention windows start at multiples of their length.
         """
-        context, passing = self.context, self._shape.passing
         step = min(self._shape.attention_span or KV_CELL_GRANULARITY, KV_CELL_GRANULARITY)
-        for start in range(move.own - move.own % step, move.end if move.own < move.end else 0, step):
-            context.share(move.sequence, passing, max(start, move.own), min(move.end, start + step))
+        return range(move.own - move.own % step, move.end if move.own < move.end else 0, step)
+
+    def _read(self, move: _Move) -> Iterator[bytes]:
+        """Yield the serialised cells of a move, in chunks."""
+        context, passing, starts = self.context, self._shape.passing, self._starts(move)
+        for start in starts:
+            context.share(move.sequence, passing, max(start, move.own), min(move.end, start + starts.step))
             context.share(DROPPED_SEQUENCE, passing, 0, 0)
             data = context.read_sequence(passing).tobytes()
             context.forget(passing)
@@ -368,34 +367,33 @@ class Pool:
         context.share(passing, move.sequence, 0, 0)
         context.forget(passing)
 
-    def _write(self, move: _Move, pieces: Sequence[bytes]) -> None:
+    def _hand_over(self, sequence: int) -> None:
+        """Give the cells of the scratch sequence to ``sequence``."""
+        passing = self._shape.passing
+        self.context.share(sequence, passing, 0, 0)
+        self.context.share(passing, sequence, 0)
+        self.context.forget(passing)
+
+    def _write(self, move: _Move, pieces: Iterable[bytes]) -> None:
         context, passing, serials = self.context, self._shape.passing, self._serials[move.sequence]
-
-        def hand_over() -> None:
-            context.share(move.sequence, passing, 0, 0)
-            context.share(passing, move.sequence, 0)
-            context.forget(passing)
-
         if move.start < move.own:
             context.share(move.twin, passing, move.start, move.own)
-            hand_over()
+            self._hand_over(move.sequence)
             serials[move.start : move.own] = self._serials[move.twin][move.start : move.own]
         for data in pieces:
             self._load(passing, data)
-            hand_over()
+            self._hand_over(move.sequence)
         count = move.end - move.own
         serials[move.own : move.end] = array("q", range(self._next, self._next + count))
         self._next += count + -count % PASS_ROWS
 
-    def _load(self, sequence: int, data: bytes) -> None:
+    def _load(self, sequence: int, data: Bytes) -> None:
         if not self.context.write_sequence(sequence, data):
             raise EngineFailed("the sessions are lost: llama.cpp does not read back what it wrote")
 
 
-def _close(spool: IO[bytes]) -> None:
-    """Close a temporary file and ignore errors. On a full disk, the final flush fails too."""
-    with contextlib.suppress(OSError):
-        spool.close()
+def _rounded(cells: int) -> int:
+    return max(KV_CELL_GRANULARITY, cells + -cells % KV_CELL_GRANULARITY)
 
 
 def _windows(serials: Mapping[int, array[int]], moved: Sequence[int], size: int) -> list[list[_Move]]:

@@ -6,8 +6,9 @@ from collections.abc import Iterable
 from itertools import pairwise
 
 from meshd.inference.marks import Marks, marks_up_to, with_marks
+from meshd.inference.worker.copying_stage import StateRows
 from meshd.inference.worker.kv.block_pool import Block, BlockPool
-from meshd.inference.worker.kv.block_table import BlockTable, indices_of
+from meshd.inference.worker.kv.block_table import BlockTable, StoredPlanes, indices_of
 from meshd.links.codec import MAX_POSITION
 from meshd.models.sizes.kv_budget import REWIND_TOKENS
 
@@ -29,8 +30,26 @@ class SequenceTables:
         """The blocks of all sequences."""
         return {block for table in self._tables.values() for block in table.blocks.values()}
 
+    def end_of(self, sequence: int) -> int:
+        """Return the position after the last token that a sequence has in blocks, or 0."""
+        return self._tables[sequence].held.end if sequence in self._tables else 0
+
     def grown(self, sequence: int, end: int) -> None:
         """Record that a sequence now has ``end`` tokens."""
+
+    def write(self, sequence: int, first_layer: int, rows: StateRows) -> None:
+        """Append a chunk of a replicated KV cache, whose planes begin at ``first_layer``. Raises Busy.
+
+        A chunk that is already in this pool's blocks is adopted without a copy.
+        """
+        end = rows.start + rows.n
+        layers = self.pool.layers.intersection(range(first_layer, first_layer + len(rows.planes)))
+        if isinstance(rows.planes, StoredPlanes) and self.pool in rows.planes.tables:
+            self[sequence].adopt(rows.planes.tables[self.pool], layers, rows.start, end)
+        else:
+            planes = ((layer, rows.planes[layer - first_layer]) for layer in layers)
+            self[sequence].write(rows.start, end, {layer: plane for layer, plane in planes if plane})
+        self.grown(sequence, end)
 
     def share(self, source: int, sequence: int, tokens: int) -> None:
         """Start ``sequence`` with what ``source`` holds of its first ``tokens`` tokens."""

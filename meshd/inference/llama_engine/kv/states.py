@@ -43,6 +43,7 @@ class LlamaState:
         self.layers = layers
         self.have = 0
         self.sequence: int | None = None
+        self.cached_at = 0  # This is higher for a more recently cached chat, and 0 for a running session.
         # If true, llama.cpp's recurrent state includes rejected draft tokens beyond the session's length, ``have``.
         # This happens only in a `RecomputingState`.
         self.overshot = False
@@ -63,10 +64,14 @@ class LlamaState:
 
     def reserve(self, tokens: int) -> None:
         self._wanted = max(self._wanted, tokens)
+        self.cached_at = 0
         # Record that a session starts in the middle of this stage's layers, so that the stage can later split its
         # layers there. Stateless calls never reserve memory, so they are not recorded.
         if self.layers.start > self._memory.plan.layers.start:
             self._memory.segments.entered = self.layers.start
+
+    def retire(self) -> None:
+        self.cached_at = next(self._memory.retirements)
 
     def is_reserved(self, tokens: int) -> bool:
         """Whether the worker's ledger has reserved the memory for ``tokens`` tokens."""
@@ -83,7 +88,8 @@ class LlamaState:
         return self._memory.charge_for(self.have) + self._memory.extra_log_bytes(self.layers, self.have)
 
     def bytes_beside(self, tokens: int, more: int) -> int:
-        return max(self._memory.charge_for(0), self.nbytes - self._memory.shared_bytes(tokens, more))
+        is_shared = self.sequence is not None and self._memory.shares_prefix(self.sequence)
+        return max(self._memory.charge_for(0), self.nbytes - is_shared * self._memory.shared_bytes(tokens, more))
 
     def truncate(self, n: int) -> None:
         if n < self.have:
@@ -100,6 +106,8 @@ class LlamaState:
     def copy_from(self, source: Self, tokens: int) -> None:
         self._begin_with(source, tokens)
         self.log.share(source.log, self.have)
+        if not self._wanted:  # A trimmed chat keeps its age.
+            self.cached_at = source.cached_at
 
     # --- Hooks that subclasses override ---
 

@@ -34,11 +34,9 @@ _log = logging.getLogger(__name__)
 class SwappingPool(Pool):
     """A pool whose contexts hold one session each.
 
-    As with a `RecurrentState`, sessions can roll back only to checkpoints. The main context is sized for the tokens of
-    all sessions, so that swapped-out sessions also count against the budget.
+    As with a `RecurrentState`, sessions can roll back only to checkpoints. The main context is sized for the longest
+    session, however many are cached.
     """
-
-    shares_cells = False
 
     def __init__(self, new_context: Callable[[int], Context], shape: PoolShape, most_cells: int, folder: Path) -> None:
         super().__init__(new_context, shape, most_cells, folder)
@@ -54,7 +52,28 @@ class SwappingPool(Pool):
 
     @property
     def live(self) -> int:
-        return sum(self._tokens.values())
+        return max(self._tokens.values(), default=0)
+
+    @property
+    def cached_lengths(self) -> list[int]:
+        present = self._present
+        if present is None or present in self._saved or present not in self._shape.cached():
+            return []
+        return [self._tokens.get(present, 0)]
+
+    @property
+    def parked_bytes(self) -> int:
+        saved = {id(state): self._tokens[sequence] for sequence, state in self._saved.items()}
+        cells = sum(saved.values()) + sum(each.context.cells for each in self._decoding.values())
+        return cells * self._shape.cell_bytes
+
+    def expect(self, rows: int, sequence: int | None = None) -> None:
+        needed = rows + (0 if sequence is None else self._tokens.get(sequence, 0))
+        if min(needed, self.most_cells) > self.cells:
+            self._resize(self._grown_size(needed))
+
+    def make_space(self, rows: int) -> None:
+        self.expect(rows, self._present)
 
     def select(self, sequences: list[int]) -> list[int]:
         """Swap the pass's only sequence into the main context, and return each row's sequence id within it."""
@@ -100,7 +119,6 @@ class SwappingPool(Pool):
         for sequence, rows in Counter(sequences).items():
             self._tokens[sequence] = self._tokens.get(sequence, 0) + rows
             self._saved.pop(sequence, None)
-        self.used += len(sequences)
 
     def share(self, source: int, sequence: int, tokens: int) -> None:  # noqa: ARG002  # `resume` truncates afterwards.
         if source in self._tokens:
@@ -108,7 +126,6 @@ class SwappingPool(Pool):
             # A decode context already takes the memory that is budgeted for its sequence's serialised state.
             self._saved[sequence] = self._saved.pop(source) if source in self._decoding else self._saved[source]
             self._tokens[sequence] = self._tokens[source]
-            self.used += self._tokens[source]
 
     def checkpoint(self, source: int, sequence: int) -> None:
         if source in self._tokens:
@@ -148,15 +165,12 @@ class SwappingPool(Pool):
 
     def put(self, sequence: int, state: Array, tokens: int) -> None:
         """Replace a sequence with the serialised ``state``, which has ``tokens`` tokens. Raises Busy."""
-        more = tokens - self._tokens.get(sequence, 0)
-        if self.used + more > self.cells:
-            self.make_space(more)
+        self.expect(tokens)
         if tokens > self.cells:
             raise Busy("full: no memory for a replicated KV cache")
         self.forget(sequence)
         self._saved[sequence] = state
         self._tokens[sequence] = tokens
-        self.used += more
 
     def rest(self) -> None:
         """Swap the cached sessions out of their decode contexts, whose graphs and buffers are outside the KV budget."""
@@ -169,14 +183,13 @@ class SwappingPool(Pool):
         for sequence in list(self._decoding):
             self.forget(sequence)
 
-    def _compact(self) -> None:
-        self.used = self.live
-
     def _move_to(self, cells: int) -> None:
+        # Evicting a chat may load it into the main context, so that must happen before the context is replaced.
         before = self.cells
-        self.cells = max([cells, *self._tokens.values()])
-        self._shape.before_growth()
-        self._compact()
+        self.cells = max(cells, self.live)
+        if self.cells > before:
+            self._shape.before_growth()
+        self.used = self._tokens.get(self._present, 0) if self._present is not None else 0
         self._vacate_main()
         self._replace_context(before)
         self._lacks_memory = False

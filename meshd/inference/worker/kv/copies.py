@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import nullcontext
-from pathlib import Path
 from typing import Final, cast
 
-from meshd import system
 from meshd.errors import NeedRows
 from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, MarkCopy, Restore, StorePiece
 from meshd.inference.worker.calls.messages import EndCopy, LackingMarks, Positions, WorkerConfig
-from meshd.inference.worker.copying_stage import CopyingStage, RecurrentStage
+from meshd.inference.worker.copying_stage import CopyingStage, RecurrentStage, StateRows
 from meshd.inference.worker.kv.block_table import BlockStore
 from meshd.inference.worker.kv.copy_store import CopyStore
 from meshd.inference.worker.kv.replica import Copy
 from meshd.inference.worker.kv.sessions import Sessions
-from meshd.inference.worker.kv.spool import spooled
 from meshd.inference.worker.stage import PooledStage
 from meshd.inference.worker.state import MarkableState, State, WindowedState
 from meshd.links.codec import Packed
@@ -30,9 +28,8 @@ KINDS: Final = frozenset(
 class WorkerCopies:
     """Handles a worker's KV replication calls, which `KINDS` lists.
 
-    In a stage with a paged KV cache, a restored session adopts the replicated blocks. Other stages copy them. One that
-    runs from disk is on a node with little memory, so it reserves no space for holding both, and copies through a
-    temporary file if necessary. ``blocks`` is the store that has outlasted the worker's sleep.
+    A restored session adopts the replicated blocks if its stage has any, and otherwise copies them. ``blocks`` is the
+    store that has outlasted the worker's sleep.
     """
 
     def __init__(
@@ -41,14 +38,14 @@ class WorkerCopies:
         self._stage = stage
         self._sessions = sessions
         self._ledger = sessions.ledger
-        self._folder = Path(config.folder)
-        paged = stage if isinstance(stage, PooledStage) and stage.blocks else None
-        if paged and blocks:
-            paged.use_blocks(blocks)
-        self._adopts = paged is not None
-        self.store = CopyStore(
-            f"{config.digest} {stage.layout}", stage, self._ledger, paged.blocks if paged else blocks
-        )
+        self._is_pooled = isinstance(stage, PooledStage)
+        self._adopts = False
+        if isinstance(stage, PooledStage) and stage.blocks:
+            self._adopts = True
+            if blocks:
+                stage.use_blocks(blocks)
+            blocks = blocks or stage.blocks
+        self.store = CopyStore(f"{config.digest} {stage.layout}", stage, self._ledger, blocks)
 
     def is_safe_within_pass(self, message: Message) -> bool:
         """Whether a call can be served during a forward pass, because it reads only earlier positions or a saved snapshot."""
@@ -74,14 +71,7 @@ class WorkerCopies:
             case MarkCopy.KIND:
                 reply = LackingMarks(self.store.mark(MarkCopy.read_untrusted(message)))
             case StorePiece.KIND:
-                piece = StorePiece.read_untrusted(message)
-                have = self.store.store_untrusted(piece)
-                copy = self.store.copies[piece.session]
-                # Grow the KV pool in advance, so that it is ready for a failover.
-                if not (self._ledger.borrows or copy.is_passing):
-                    tokens = have - copy.layers[piece.layers.start].first
-                    self._ledger.expect(piece.layers, tokens, in_spare_time=True)
-                reply = Positions(have)
+                reply = Positions(self.store.store_untrusted(StorePiece.read_untrusted(message)))
             case Restore.KIND:
                 reply = Positions(self._restore(Restore.read_untrusted(message), now))
             case _:
@@ -150,7 +140,7 @@ class WorkerCopies:
             self._sessions.rename(ask.source, ask.session, ask.layers)
         kept = start if source is None else end if ask.move else 0
         failover = ask.source == ask.session
-        takes_over = self._adopts and failover and source is None
+        takes_over = self._is_pooled and failover and source is None
         with self.store.handing_over(ask.source) if takes_over else nullcontext():
             state = self._sessions.open(
                 ask.session,
@@ -162,17 +152,7 @@ class WorkerCopies:
                 failover=failover,
             ).state
         if source is None and copy is not None:
-            expected = max(end, ask.prompt_len) - start
-            if self._ledger.pool_growth_evicts_replicas:
-                with spooled(copy.rows(ask.layers, start, end), self._folder) as parts:
-                    self.store.end(ask.source, keep=False)
-                    copy = None
-                    system.trim_heap()
-                    self._ledger.expect(ask.layers, expected)
-                    self._stage.write_rows(state, parts, end)
-            else:
-                self._ledger.expect(ask.layers, expected)
-                self._write(state, copy, ask, start, end)
+            self._write(state, copy, ask, start, end)
             self.store.restored(ask.source, end, failover=failover)
         elif source is not None and not ask.move:
             state.copy_from(source.state, end)
@@ -190,11 +170,21 @@ class WorkerCopies:
         for mark in sorted({*copy.marks, copy.turn_snapshot(layers), prompt_end}):
             is_restorable = start < mark <= end and copy.reach(layers, start, mark) == mark
             if is_restorable and isinstance(state, MarkableState):
-                self._stage.write_rows(state, copy.rows(layers, start, mark), mark)
+                self._stage.write_rows(state, self._rows(copy, ask, start, mark), mark)
                 if mark in copy.marks:
                     state.mark(self._ledger.evict_cached)
                 if mark == prompt_end:
                     cast(WindowedState, state).keep_window()
                 start = mark
         if start < end:
-            self._stage.write_rows(state, copy.rows(layers, start, end), end)
+            self._stage.write_rows(state, self._rows(copy, ask, start, end), end)
+
+    def _rows(self, copy: Copy, ask: Restore, start: int, end: int) -> Iterator[StateRows]:
+        """Yield the chunks of a replicated KV cache.
+
+        If the cache was evicted for the session, each chunk is freed after its use, so that both are never whole at once.
+        """
+        for rows in copy.rows(ask.layers, start, end):
+            yield rows
+            if self.store.get(ask.source) is not copy and not self._adopts:
+                copy.drop_before(rows.start + rows.n)

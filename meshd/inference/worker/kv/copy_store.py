@@ -112,7 +112,7 @@ class CopyStore:
             return False
         is_next_turn = 2 * shared_bytes > base.nbytes
         has_same_layers = base.layers.keys() == set(range(ask.layers.start, ask.layers.end))
-        return has_same_layers and ((ledger.borrows and is_next_turn) or shared_bytes > ledger.copy_space_bytes)
+        return has_same_layers and ((ledger.borrows and is_next_turn) or shared_bytes > ledger.free_bytes)
 
     def store_untrusted(self, ask: StorePiece) -> int:
         """Validate and store a KV chunk, and return its end position. For a snapshot, this is the snapshot's position."""

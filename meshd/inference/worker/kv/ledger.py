@@ -1,20 +1,13 @@
-"""Accounts for a worker's KV memory: tracks usage, decides evictions, and limits the engine's KV pool.
+"""Accounts for a worker's KV memory: tracks usage and decides evictions.
 
 Each session, cached prompt and replicated KV cache (*copy* in the code) has an `Account`. All sliding-window
 checkpoints share one account. A *live chat* is a cached conversation that is likely to get another turn. Only the
 ledger evicts, always in the order of `_order`. These invariants hold after `settle`:
 
 1. All accounts fit in the available space, unless the sessions alone exceed it. Sessions are limited only by the
-   budget.
-2. Cached prompts fit their own limit. Except for live chats, they also stay out of the memory reserved for replication.
-
-A paged cache (`block_pool.py`) holds only what the accounts do, and needs no more than that. Other engines also need
-these:
-
-3. Replicated caches fit in addition to the pool, which holds sessions and cached prompts and does not shrink when they
-   are freed.
-4. The largest active replicated cache can be copied to a session without evicting any active replicated cache.
-   Otherwise it would be useless.
+   budget. Together they count as at least the memory that their stage keeps for them (`PooledStage.reserved_bytes`).
+2. Cached prompts fit their own limit.
+3. With torch, which copies a replicated cache to resume it, the largest active one fits a second time.
 
 This module does no I/O. Sizes are in bytes and times in seconds.
 """
@@ -27,22 +20,20 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, StrEnum
-from itertools import takewhile
+from itertools import count, takewhile
 from typing import Final, cast
 
 from meshd.errors import Busy
 from meshd.inference.misses import EvictionCause
-from meshd.inference.worker.kv.pool_limit import PoolDemand, PoolLimit
 from meshd.inference.worker.stage import PooledStage
 from meshd.models.sizes.kv_budget import kv_bytes_after_states
 from meshd.planning.node_memory import MIN_POOL_GROWTH, NO_RESERVE
 from meshd.vocabulary import LayerRange
 
 IDLE_S: Final = 10.0  # A session may be evicted after this long without a step.
-# A cached chat counts as live, meaning likely to continue, for this long after its last use. Memory stays reserved for
-# KV replication for the same time.
+# A cached chat counts as live, meaning likely to continue, for this long after its last use.
 LIVE_CHAT_TTL_S: Final = 900.0
-LIVE_CHATS: Final = 8  # A chat with only one turn counts as live only while it is among this many most recent chats.
+LIVE_CHATS: Final = 8  # A chat with only one turn counts as live only while it is among this many latest such chats.
 # This many slots for recurrent state checkpoints are kept available for the end of the prompt being prefilled.
 _TURN_CHECKPOINTS: Final = 3
 # If a session's replication ended within this time, its node may have failed, and its KV may still be needed for
@@ -50,12 +41,8 @@ _TURN_CHECKPOINTS: Final = 3
 _FAILOVER_GRACE_S: Final = 60.0
 # Migrating sessions may buffer this much KV in total, which is not charged to the budget.
 MIGRATION_BUFFER_BYTES: Final = 40 << 20
-# Memory is reserved for replication, and stale prompts are evicted, in steps of an eighth of the available space. Large
-# steps keep compactions of the KV pool rare.
-_SPACE_DIVISOR: Final = 8
-# After memory is reserved for replication, the KV pool must still have space for this multiple of its contents. The
-# first factor applies to keeping a reservation, and the second to making a new one.
-_POOL_SLACK: Final = (1.25, 1.5)
+# On a node with a spare, one-off requests count as a flood once they have lost this fraction of the budget.
+_FLOOD_FRACTION: Final = 1 / 8
 
 
 class Use(StrEnum):
@@ -128,22 +115,16 @@ class KvLedger:
         self.reserve = NO_RESERVE
         self.now = 0.0
         self._stage = pool
-        self._is_paged = pool is not None and pool.blocks is not None
-        self._pool = None if self._is_paged else pool
         self._accounts: dict[Use, dict[Account, None]] = {use: {} for use in Use}
         self._cached: list[Account] | None = None  # The list sorted by age is memoised, because every step needs it.
         self._sums: Counter[Use] = Counter(dict.fromkeys(Use, 0))
         self._checkpoints = Account(Use.CHECKPOINTS, self._drop_checkpoints)
-        self._standby_bytes = 0  # This many bytes are reserved for replicated KV caches.
-        self._copied_at = -math.inf
+        self._reserved_bytes = 0  # This is the last measurement of `PooledStage.reserved_bytes`.
         # The most recent chat that was evicted after only one turn was last used at this time.
         self._one_off_at = -math.inf
         # This counts the bytes evicted from single-turn chats, to detect a flood of one-off requests. It resets
         # whenever a chat gets a second turn.
         self._one_off_bytes = 0
-        self._shrink_is_due = False
-        self._pool_limit = PoolLimit(budget_bytes, LIVE_CHAT_TTL_S) if pool and not borrows else None
-        self._applied_limit_bytes = budget_bytes
         if pool is not None:
             pool.before_pass = self._fit_checkpoints
 
@@ -186,13 +167,14 @@ class KvLedger:
         are likely to continue.
         """
         space_bytes = self.budget_bytes if self.limit_bytes is None else self.limit_bytes
-        if self._pool_limit:
-            space_bytes = self._memory_for(min(self.budget_bytes, self._pool_limit.limit_bytes))
-        elif reserved_bytes := self.reserve.beside(self.total(Use.SESSION)):
-            space_bytes = min(space_bytes, self.budget_bytes - reserved_bytes)
-        if self.borrows or space_bytes >= self.budget_bytes:
+        beside_spare_bytes = self.budget_bytes - self.reserve.beside(self.total(Use.SESSION))
+        if self.borrows or min(space_bytes, beside_spare_bytes) >= self.budget_bytes:
             return space_bytes
-        return max(space_bytes, min(self.budget_bytes, self._memory_for(self.kept_bytes + self.total(Use.CHECKPOINTS))))
+        kept_bytes = min(self.budget_bytes, self._firm_bytes + self.total(Use.CHECKPOINTS))
+        # No memory is kept free for a replicated cache that would not fit anyway.
+        if beside_spare_bytes >= kept_bytes:
+            space_bytes = min(space_bytes, beside_spare_bytes)
+        return max(space_bytes, kept_bytes)
 
     @property
     def free_bytes(self) -> int:
@@ -201,16 +183,23 @@ class KvLedger:
 
     @property
     def _charged_bytes(self) -> int:
-        return self._memory_for(self.total(Use.SESSION, *CACHED, Use.CHECKPOINTS)) + self.total(*COPIES)
+        states_bytes = self.total(Use.SESSION, *CACHED, Use.CHECKPOINTS) + self._unused_bytes
+        return self._memory_for(states_bytes) + self.total(*COPIES)
+
+    @property
+    def _unused_bytes(self) -> int:
+        """The bytes that the stage keeps for sessions beyond their needs. An idle spare's count as runtime memory."""
+        is_idle_spare = self.borrows and not self.total(Use.SESSION, *CACHED)
+        return 0 if is_idle_spare else max(0, self._reserved_bytes - self.total(Use.SESSION))
 
     @property
     def _tokens_bytes(self) -> int:
-        """The part of the budget that is left for tokens beside the recurrent states of a paged cache.
+        """The part of the budget that is left for tokens beside the recurrent states.
 
         Sessions and cached prompts are charged for a share of those states, but replicated caches are not. A spare's
         states displace its cached weights instead.
         """
-        fixed_bytes = self._stage.fixed_bytes if self._stage and self._is_paged and not self.borrows else 0
+        fixed_bytes = self._stage.fixed_bytes if self._stage and not self.borrows else 0
         return max(1, kv_bytes_after_states(self.budget_bytes, fixed_bytes))
 
     def _memory_for(self, charge_bytes: int) -> int:
@@ -221,8 +210,6 @@ class KvLedger:
     @property
     def held_bytes(self) -> int:
         """The bytes that the worker has allocated for KV."""
-        if self._pool:
-            return self._pool.pool_bytes + self.total(*COPIES)
         return self._charged_bytes + self.total(Use.PASSING)
 
     @property
@@ -231,28 +218,19 @@ class KvLedger:
         return self.total(Use.SESSION, Use.CONTINUED) + sum(each.size_bytes for each in self._live_chats())
 
     @property
+    def _firm_bytes(self) -> int:
+        """The memory that `kept_bytes` take, together with what the stage keeps in addition."""
+        return self._memory_for(self.kept_bytes + self._unused_bytes)
+
+    @property
     def claimed_bytes(self) -> int:
-        """The bytes reserved for this worker, which the node's spares (engines that run from disk) must not use."""
-        if limit := self._pool_limit:
-            # Sessions with a common prefix are each charged in full, so the pool may never grow to its limit.
-            # Replication gives way only when it does.
-            return min(limit.claimed_bytes, self.held_bytes) if limit.prevents_replication else limit.claimed_bytes
-        return min(self.held_bytes, int(MIN_POOL_GROWTH * self.kept_bytes))
+        """The bytes reserved for this worker, which the node's spares (engines that run from disk) must not use.
 
-    @property
-    def copy_space_bytes(self) -> int:
-        """The bytes that are available for replicated KV without any eviction."""
-        return min(self.free_bytes, self._bytes_left_after_pool())
-
-    @property
-    def pool_growth_evicts_replicas(self) -> bool:
-        """Whether growing the KV pool, to as much as twice its contents, would evict replicated KV caches.
-
-        This applies only to an engine that runs from disk.
+        Live chats get space to double, as long as the spares can still replicate the running requests or the latest one.
         """
-        pool_bytes = min(self.budget_bytes, 2 * self.total(Use.SESSION, *CACHED))
-        is_short = pool_bytes + self.total(*COPIES) > self.space_bytes - self.occupied_bytes
-        return self.borrows and self._pool is not None and is_short
+        latest_bytes = self.total(Use.SESSION) or sum(each.size_bytes for each in self._cached_by_age()[-1:])
+        ample_bytes = min(self._memory_for(2 * self.kept_bytes), self.budget_bytes - self.reserve.beside(latest_bytes))
+        return max(min(self.held_bytes, int(MIN_POOL_GROWTH * self._firm_bytes)), ample_bytes)
 
     def _of(self, *uses: Use) -> list[Account]:
         """Return the accounts in these categories, least recently used first."""
@@ -275,14 +253,15 @@ class KvLedger:
         first_turns = 0 if self._is_flooded else LIVE_CHATS
         recent = takewhile(lambda each: self.now < each.used_at + LIVE_CHAT_TTL_S, reversed(self._cached_by_age()))
         chats = (each for each in recent if not each.is_side_request)
-        return [each for rank, each in enumerate(chats) if each.is_chat or rank < first_turns]
+        ranks = count()
+        return [each for each in chats if each.is_chat or next(ranks) < first_turns]
 
     @property
     def _is_flooded(self) -> bool:
         """Whether the cache is being flooded by one-off requests that never get a second turn."""
         # While the budget is shared with an engine that runs from disk, entries are evicted long before it is full. A
         # few evictions are therefore tolerated before they count as a flood.
-        tolerated_bytes = 0 if self.reserve == NO_RESERVE else self.budget_bytes // _SPACE_DIVISOR
+        tolerated_bytes = 0 if self.reserve == NO_RESERVE else _FLOOD_FRACTION * self.budget_bytes
         return self.now < self._one_off_at + LIVE_CHAT_TTL_S and self._one_off_bytes > tolerated_bytes
 
     def _protected_chats(self) -> set[Account]:
@@ -299,19 +278,9 @@ class KvLedger:
             total_bytes += chat.size_bytes
         return protected
 
-    def _bytes_left_after_pool(self) -> int:
-        """Return the bytes left after the KV pool and the replicated KV caches.
-
-        For an engine that runs from disk, the small initial pool counts as runtime memory and is not subtracted.
-        """
-        is_paid = self.borrows and not self.total(Use.SESSION, *CACHED)
-        pool_bytes = self._pool.pool_bytes if self._pool and not is_paid else 0
-        occupied_bytes = self.occupied_bytes if self.borrows and pool_bytes and self.total(Use.SESSION) else 0
-        return self.space_bytes - occupied_bytes - pool_bytes - self.total(*COPIES)
-
     def _bytes_left_after_failover(self) -> int:
         """Return the bytes that would remain if the largest replicated session failed over to this worker."""
-        copied = () if self.borrows or self._is_paged else self._accounts[Use.COPY]
+        copied = () if self.borrows or self._stage else self._accounts[Use.COPY]
         largest_bytes = max((each.size_bytes for each in copied), default=0)
         return self.space_bytes - self._memory_for(self.total(Use.SESSION)) - self.total(Use.COPY) - largest_bytes
 
@@ -330,11 +299,10 @@ class KvLedger:
         missing_bytes = self.total(Use.SESSION) + size_bytes - account.size_bytes - self.budget_bytes
         if missing_bytes > sum(each.size_bytes for each in idle):
             return False
-        is_new = not account.size_bytes
         self.book(account, size_bytes)
         victims = ((each, Loss.STATE) for each in idle)
         self._evict(lambda: self.total(Use.SESSION) - self.budget_bytes, victims, EvictionCause.SESSION)
-        self.settle(EvictionCause.SESSION, since, failover=failover, before_prefill=is_new)
+        self.settle(EvictionCause.SESSION, since, failover=failover)
         return True
 
     def reserve_copy(self, more_bytes: int, account: Account | None = None) -> bool:
@@ -346,7 +314,6 @@ class KvLedger:
             if not self.borrows and self.total(Use.PASSING) + more_bytes <= MIGRATION_BUFFER_BYTES:
                 return True
             self.book(account, account.size_bytes, Use.COPY)
-        self._copied_at = self.now
 
         def lacking_bytes() -> int:
             beside_chats = self.space_bytes - self._memory_for(self.kept_bytes) - self.total(Use.COPY)
@@ -355,142 +322,63 @@ class KvLedger:
         self._evict(lacking_bytes, self._order(Use.COPY, gently=True), EvictionCause.COPY)
         if lacking_bytes() > 0:
             return False
-        self._set_aside(self.total(Use.COPY) + more_bytes)
-        if self._pool and self._bytes_left_after_pool() < more_bytes:
-            excess_bytes = self._pool.pool_bytes + self._standby_bytes - self.space_bytes
-            is_oversized = 2 * excess_bytes > self.space_bytes // _SPACE_DIVISOR
-            self._shrink_is_due |= is_oversized or self.borrows
-            self.rest()
-        self._evict(
-            lambda: more_bytes - self._bytes_left_after_pool(), self._order(*COPIES, gently=True), EvictionCause.COPY
-        )
-        if self._bytes_left_after_pool() >= more_bytes:
-            self._evict(lambda: more_bytes - self.free_bytes, self._order(gently=True), EvictionCause.COPY)
-        return more_bytes <= self.copy_space_bytes
+        self._make_space(more_bytes, self._order(gently=True), EvictionCause.COPY)
+        return more_bytes <= self.free_bytes
 
-    def expect(self, layers: LayerRange, tokens: int, *, in_spare_time: bool = False) -> None:
-        """Grow the KV pool ahead of an expected session.
-
-        With ``in_spare_time``, the pool grows only if that stalls no session and evicts no active replicated KV cache.
-        """
-        grown_bytes = _POOL_SLACK[1] * (self.total(*CACHED) + _POOL_SLACK[0] * self.total(Use.COPY))
-        is_harmless = not self.total(Use.SESSION) and grown_bytes + self.total(Use.COPY) <= self.space_bytes
-        if self._pool and (is_harmless or not in_spare_time):
-            if in_spare_time:  # The pool must not grow into the memory that has just been reserved for replication.
-                self._limit_pool(self._pool)
-            # A lack of memory can be ignored here, because the session raises Busy again when it starts.
-            with suppress(Busy):
-                self._pool.expect(layers, tokens)
-
-    def rest(self) -> None:
-        """Shrink the KV pool if it is over its limit or has blocked replication, but only while no session is running."""
-        if self._pool is None or self.total(Use.SESSION):
-            return
-        self._pool.shrink_to_limit()
-        if self._shrink_is_due:
-            self._shrink_is_due = False
-            self.settle(EvictionCause.COPY)
-            with suppress(Busy):  # If the pool cannot shrink, the replicated KV is rejected.
-                self._pool.shrink()
-
-    def _set_aside(self, running_bytes: int) -> None:
-        """Reserve more memory for replicated KV caches if their size, ``running_bytes``, exceeds the reservation.
-
-        The new reservation leaves space for them to double if possible, so that the KV pool's limit rarely changes.
-        """
-        enough = [size for size in self._standby_sizes(_POOL_SLACK[1]) if size >= running_bytes]
-        if enough and running_bytes > self._standby_bytes and not (self.borrows or self._is_paged):
-            self._standby_bytes = next((size for size in enough if size >= 2 * running_bytes), enough[-1])
-
-    def _standby_sizes(self, slack: float) -> list[int]:
-        """Return the sizes that could be reserved for replicated KV caches, smallest first.
-
-        Each leaves space for ``slack`` times the memory of the running sessions and the chats that are likely to
-        continue.
-        """
-        most_bytes = self.space_bytes - slack * self.kept_bytes
-        return [size for part in (_SPACE_DIVISOR, 4, 2) if (size := self.space_bytes // part) <= most_bytes]
+    def expect(self, layers: LayerRange, tokens: int) -> None:
+        """Grow the stage's pool ahead of an expected session."""
+        if self._stage:
+            with suppress(Busy):  # The session raises Busy again when it starts.
+                self._stage.expect(layers, tokens)
 
     # --- eviction -----------------------------------------------------------------------------------------------------
 
     def settle(
-        self,
-        why: EvictionCause = EvictionCause.LIMIT,
-        since: float = math.inf,
-        *,
-        failover: bool = False,
-        before_prefill: bool = False,
+        self, why: EvictionCause = EvictionCause.LIMIT, since: float = math.inf, *, failover: bool = False
     ) -> None:
-        """Evict until everything fits its memory limit, and update the KV pool's limits.
-
-        Shrinking the pool stalls running sessions. While there are any, it therefore shrinks for another engine only if
-        ``before_prefill`` is set, because a prefill stalls them anyway.
-        """
-        self._measure_checkpoints()
-        if self._stage and self._pool_limit:
-            may_fall = self._is_paged or before_prefill or not self.total(Use.SESSION)
-            self._pool_limit.update(self._demand_on(self._stage), self.now, may_fall=may_fall)
-        if self._standby_bytes:
-            sizes = self._standby_sizes(_POOL_SLACK[0]) if self.now < self._copied_at + LIVE_CHAT_TTL_S else []
-            self._standby_bytes = min(self._standby_bytes, max(sizes, default=0))
+        """Evict until everything fits its memory limit, and update the stage's limits."""
+        self._measure_stage()
         if (limit_bytes := self.cache_limit) is not None:
             self._evict(
                 lambda: self.total(*CACHED) - limit_bytes, self._order(*CACHED, since=since), EvictionCause.LIMIT
             )
         if self.total(Use.COPY) and not failover:
             self._evict(lambda: -self._bytes_left_after_failover(), self._order(Use.COPY), why)
-        if self._over_pool_limit() > 0 and self._pool:
-            stale = self._order(*CACHED, since=since, gently=True)
-            self._evict(lambda: self._over_pool_limit() + self.space_bytes // _SPACE_DIVISOR, stale, why)
-        self._evict(lambda: -self.free_bytes, self._order(since=since, failover=failover), why)
-        if self._pool:
-            self._limit_pool(self._pool)
-            self.fit_copies()
-        elif self._stage:
-            self._stage.limit_caches(self.space_bytes, 0, self.space_bytes - self.occupied_bytes - self.total(*COPIES))
+        self._make_space(0, self._order(since=since, failover=failover), why)
+        self._limit_stage(0)
 
-    def _demand_on(self, pool: PooledStage) -> PoolDemand:
-        return PoolDemand(
-            budget_bytes=self.budget_bytes,
-            fixed_bytes=pool.fixed_bytes,
-            kept_bytes=self.kept_bytes + self.total(Use.CHECKPOINTS),
-            session_sizes=tuple(each.size_bytes for each in self._accounts[Use.SESSION]),
-            vacant_bytes=self.budget_bytes if self.limit_bytes is None else self.limit_bytes,
-            reserve=self.reserve,
-        )
+    def _make_space(self, more_bytes: int, order: Iterator[tuple[Account, Loss]], why: EvictionCause) -> None:
+        """Free ``more_bytes``, by shrinking the stage's pool if that stalls no session, and by evicting in ``order``."""
 
-    def _limit_pool(self, pool: PooledStage) -> None:
-        """Pass the current memory limits to the KV pool, and shrink the pool if they have decreased."""
-        vacant_bytes = self.space_bytes - self.occupied_bytes
-        limit_bytes = vacant_bytes
-        if self.borrows:
-            needed_bytes = int(MIN_POOL_GROWTH * self.total(Use.SESSION))
-            limit_bytes = max(self._demand_on(pool).capacity_of(vacant_bytes), needed_bytes)
-        pool.limit_caches(limit_bytes, self._standby_bytes, vacant_bytes - self.total(*COPIES))
-        has_fallen = limit_bytes < self._applied_limit_bytes
-        self._applied_limit_bytes = limit_bytes
-        if has_fallen:
-            pool.shrink_to_limit()
+        def missing_bytes() -> int:
+            if more_bytes >= self.free_bytes and self._stage and self._unused_bytes and not self.total(Use.SESSION):
+                self._limit_stage(more_bytes)
+                self._stage.shrink()
+                self._measure_stage()
+            return more_bytes - self.free_bytes
 
-    def fit_copies(self) -> None:
-        """Evict the replicated KV caches that do not fit in addition to the pool.
+        self._evict(missing_bytes, order, why)
 
-        This touches no state inside the pool, so it is safe to call while the pool grows.
-        """
-        self._evict(lambda: -self._bytes_left_after_pool(), self._order(*COPIES), EvictionCause.SESSION)
-        # The pool's limit does not fall during a session, so it does not cover a spare that starts after a restore.
-        most_bytes = self.budget_bytes - self.reserve.beside(self.total(Use.SESSION))
-        if self.total(Use.RESTORED_COPY) and not self.borrows:
-            self._evict(lambda: self.held_bytes - most_bytes, self._order(Use.RESTORED_COPY), EvictionCause.COPY)
+    def _limit_stage(self, more_bytes: int) -> None:
+        """Tell the stage which memory it may take, if replicated caches are about to take ``more_bytes``."""
+        if self._stage:
+            vacant_bytes = self.space_bytes - self.occupied_bytes
+            taken_bytes = self._memory_for(self.kept_bytes - self.total(Use.SESSION) + self._reserved_bytes)
+            spare_bytes = vacant_bytes - taken_bytes - self.total(Use.COPY) - more_bytes
+            self._stage.limit_caches(spare_bytes, vacant_bytes - self.total(*COPIES))
+
+    def fit_stage(self) -> None:
+        """Evict until the memory fits that the stage keeps beyond its states' own sizes."""
+        self._measure_stage()
+        if self._checkpoints.size_bytes or self._unused_bytes:
+            self._evict(lambda: -self.free_bytes, self._order(), EvictionCause.SESSION)
 
     def _fit_checkpoints(self) -> None:
         """Evict cached data until the sliding-window checkpoints fit.
 
         For a recurrent model, also keep one checkpoint slot available for each chat that is likely to continue.
         """
-        self._measure_checkpoints()
-        if self._checkpoints.size_bytes:
-            self._evict(lambda: -self.free_bytes, self._order(), EvictionCause.SESSION)
+        self.fit_stage()
         if (pool := self._stage) and pool.checkpoint_places is not None and (chats := len(self._live_chats())):
             for account, loss in self._order(Use.CACHED, gently=True):
                 if pool.checkpoint_places < chats + _TURN_CHECKPOINTS:
@@ -502,9 +390,6 @@ class KvLedger:
             self._take(account, loss, account.size_bytes, EvictionCause.SESSION)
             return True
         return False
-
-    def _over_pool_limit(self) -> int:
-        return self.total(Use.SESSION, *CACHED) + self._standby_bytes - self.space_bytes
 
     def _order(
         self, *uses: Use, since: float = math.inf, gently: bool = False, failover: bool = False
@@ -563,7 +448,7 @@ class KvLedger:
         else:
             self.book(account, left_bytes)
         if account.use not in COPIES:
-            self._measure_checkpoints()
+            self._measure_stage()
 
     def _count_one_off(self, account: Account, lost_bytes: int) -> None:
         """Record that a chat was evicted after only one turn, which is a sign that one-off requests are flooding the cache."""
@@ -571,16 +456,14 @@ class KvLedger:
             return
         if self.now >= self._one_off_at + LIVE_CHAT_TTL_S:
             self._one_off_bytes = 0
-        was_flooded = self._is_flooded
         self._one_off_at = max(self._one_off_at, account.used_at)
         self._one_off_bytes += lost_bytes
-        if self._pool_limit and self._is_flooded and not was_flooded:
-            self._pool_limit.forget_chats()
 
-    def _measure_checkpoints(self) -> None:
-        """Free the KV of the states that have been dropped, and book the checkpoints that remain."""
+    def _measure_stage(self) -> None:
+        """Free the KV of the states that have been dropped, and book the memory that the stage keeps in addition."""
         if self._stage:
             self._stage.reclaim()
+            self._reserved_bytes = self._stage.reserved_bytes
             if (size_bytes := self._stage.checkpoint_bytes) != self._checkpoints.size_bytes:
                 self.book(self._checkpoints, size_bytes)
 

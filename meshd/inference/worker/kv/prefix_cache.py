@@ -19,7 +19,7 @@ from meshd.inference.misses import EvictionCause
 from meshd.inference.prefix import Prefix
 from meshd.inference.worker.kv.ledger import LIVE_CHAT_TTL_S, Account, KvLedger, Loss, Use
 from meshd.inference.worker.kv.quotes import quotes
-from meshd.inference.worker.state import SharingState, ShrinkingState, StateT, most_tokens
+from meshd.inference.worker.state import RetiringState, SharingState, ShrinkingState, StateT, most_tokens
 
 MAX_ENTRIES: Final = 1024  # The cache holds at most this many entries, because a lookup scans all of them.
 # If shrinking a cached state needs a reallocation, at least an eighth of the state is evicted at a time.
@@ -149,6 +149,8 @@ class PrefixCache(Generic[StateT]):
         if len(self) >= MAX_ENTRIES:
             self._ledger.evict_cached()
         entry = CachedState(prefix, prefix, state, last, empty)
+        if isinstance(kept := cast(object, state), RetiringState):
+            kept.retire()
         entry.account = Account(Use.CACHED, partial(self._give_up, entry), self._ledger.now)
         self._classify(entry, earlier)
         self._entries.insert(0, entry)

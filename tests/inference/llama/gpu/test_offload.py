@@ -16,6 +16,7 @@ from meshd.inference.worker.stage import Item
 from meshd.models.sizes.offload import GpuLimit
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange
+from tests.chain.copies.workers import Worker, chat
 from tests.fakes import gpu
 from tests.fakes.gpu import Counts, StandIn
 from tests.models import tiny_gguf as tiny
@@ -210,6 +211,27 @@ def _long_text(folder):
 
 def test_a_long_text_moves_weights_to_ram_and_they_return(beside_gpus, models):
     beside_gpus(_long_text, models("qwen3moe"))
+
+
+def _many_chats(folder):
+    """Return the width of attention and the bytes that crossed the bus, for each of several new chats."""
+    costs = []
+    with staged(folder, FIRST, context=2048) as stage:
+        worker = Worker(stage, 64 * MB)
+        placement = stage.gpus.placement
+        for seed in range(24):
+            before = counts[0].to_gpu + counts[0].from_gpu
+            chat(worker, seed, 128)
+            costs.append((stage.memory.segments.pools()[0].used, counts[0].to_gpu + counts[0].from_gpu - before))
+        assert stage.gpus.placement == placement
+        assert [chat(worker, seed, 192) for seed in (0, 23)] == [128, 128]
+    return costs
+
+
+@pytest.mark.slow
+def test_cached_chats_leave_the_gpu_so_that_a_request_costs_no_more_as_they_accumulate(beside_gpus, models):
+    costs = np.array(beside_gpus(_many_chats, models("qwen3moe")))
+    assert (costs[12:].max(axis=0) <= 1.01 * costs[:6].max(axis=0)).all(), costs
 
 
 def _other_program(folder, taken_mb):

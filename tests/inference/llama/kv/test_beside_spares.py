@@ -65,7 +65,6 @@ class Node(Worker):
         self.sessions.drop("s")
         self.divide()
         self.stage.rest()
-        self.ledger.rest()
         return have // BLOCK
 
     def assert_fits(self):

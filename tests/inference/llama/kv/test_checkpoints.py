@@ -88,7 +88,7 @@ def test_checkpoints_outlast_other_sessions_compaction_and_a_new_pool(stage):
     for at in range(62, 67):
         start = 0 if at == 62 else at - 1
         stage.step(ALL, [Item(other, start, at - start, 1, 62, IDS[start:at]) for other in others], logits=True)
-    for position, disturb in zip((203, 130), in_blocks if stage.blocks else in_cells, strict=True):
+    for position, disturb in zip((203, 130), in_cells if stage.memory.segments.pools() else in_blocks, strict=True):
         others.pop().truncate(64)
         for segment in stage._segments:
             disturb(segment.kv.pool)

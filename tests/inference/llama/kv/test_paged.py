@@ -13,7 +13,6 @@ from meshd.errors import Busy
 from meshd.inference.engine import Restore
 from meshd.inference.llama_engine.calibration import calibrate
 from meshd.inference.llama_engine.stage import LlamaStage
-from meshd.inference.prefix import prompt_prefix
 from meshd.inference.tolerance import PROMPTS
 from meshd.inference.worker.kv.block_pool import BLOCK_TOKENS
 from meshd.inference.worker.kv.ledger import COPIES, Use
@@ -23,7 +22,7 @@ from meshd.models.formats.manifest import read_manifest
 from meshd.models.sizes.kv_budget import kv_bytes_for, tokens_held
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange
-from tests.chain.copies.workers import IDS, Worker
+from tests.chain.copies.workers import IDS, Worker, chat
 from tests.inference.llama.kv.cells import in_cells
 from tests.models.library_ggufs import library_ggufs
 from tests.models.real_shapes import write_resized
@@ -52,17 +51,6 @@ def prefilled(stage):
     return state
 
 
-def chat(worker, seed, tokens):
-    """Compute and cache a prompt, and return how many of its tokens were cached before."""
-    layers = worker.stage.layers
-    ids = np.random.default_rng(seed).integers(3, 90, tokens)
-    prompt = prompt_prefix((), ids.astype("<i4").tobytes(), BLOCK_TOKENS)
-    have, _ = worker.sessions.begin("chat", layers, prompt, most=tokens - BLOCK_TOKENS, tokens=tokens, now=0.0)
-    worker.step(layers, have, ids[have:], "chat", prompt=tokens)
-    worker.sessions.drop("chat")
-    return have
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("architecture", "changed"), [("mpt", {"attention.max_alibi_bias": 8.0}), ("llama4", {}), ("lfm2", {})]
@@ -73,8 +61,8 @@ def test_unusual_masks_give_the_logits_of_the_cells(tmp_path, architecture, chan
     folder = stored(source, tmp_path / "m")
     found = []
     with loaded(folder, 256 * MB) as paged, in_cells(), loaded(folder, 256 * MB) as plain:
-        assert paged.blocks
-        assert not plain.blocks
+        assert not paged.memory.segments.pools()
+        assert plain.memory.segments.pools()
         for stage in (paged, plain):
             one, other = stage.state(stage.layers), stage.state(stage.layers)
             if architecture == "llama4":

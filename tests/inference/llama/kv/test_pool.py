@@ -1,6 +1,7 @@
 """The pool of llama.cpp's KV cells is compacted and resized within its budget, and no session notices."""
 
 import errno
+import itertools
 from pathlib import Path
 
 import numpy as np
@@ -9,12 +10,13 @@ import pytest
 pytest.importorskip("llama_cpp")
 
 from meshd.errors import Busy, NeedRows
-from meshd.inference.llama_engine.kv import memory, plain, pool
+from meshd.inference.llama_engine.kv import memory, plain, pool, transfer_buffer
 from meshd.inference.worker.stage import Item
 from meshd.inference.worker.state import most_tokens
 from meshd.models.formats.manifest import read_manifest
 from meshd.models.sizes import kv_budget
 from meshd.models.sizes.kv_budget import kv_bytes_for
+from meshd.system import device
 from meshd.vocabulary import MB, LayerRange
 from tests.inference.llama.chain import PROMPT, Chain
 from tests.inference.llama.kv.cells import in_cells
@@ -41,7 +43,8 @@ def model(folder: Path, architecture="llama") -> Path:
 def test_sessions_go_on_unchanged_while_their_cells_are_moved(tmp_path, monkeypatch, architecture):
     """Plain, with a sliding window, and with recurrent layers. Sessions interleave, and some share a prefix."""
     monkeypatch.setattr(pool, "_MOVE_BATCH_BYTES", 1)
-    monkeypatch.setattr(pool, "_SPOOL_BYTES", 1)
+    has_ram = itertools.cycle([True, False])
+    monkeypatch.setattr(pool, "fits_in_ram", lambda _size: next(has_ram))
     folder, numbers = model(tmp_path, architecture), np.random.default_rng(1)
     calm, moved = Chain(folder, 6), Chain(folder, 6)
     pairs = [(calm.states(), moved.states()) for _ in range(4)]
@@ -118,23 +121,22 @@ def test_a_pool_that_has_filled_the_budget_gives_way_to_the_log_of_a_front_part(
 
 
 @pytest.mark.usefixtures("cells")
-def test_on_a_full_disk_the_pool_grows_in_memory_and_loses_no_session(tmp_path, monkeypatch, caplog):
+def test_on_a_full_disk_the_pool_grows_in_memory_and_loses_no_session(tmp_path, monkeypatch):
     chain = Chain(model(tmp_path), 6, kv_bytes=8 * MB)
     first, second = chain.states(), chain.states()
     chain.step((first, IDS[:PROMPT]), (second, IDS[:PROMPT]))
     (truth,) = chain.step((first, IDS[:2]))
 
-    def full(*_):
+    def full(**_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(pool.tempfile.SpooledTemporaryFile, "write", full)
+    monkeypatch.setattr(transfer_buffer.tempfile, "TemporaryFile", full)
     with monkeypatch.context() as scarce:
-        scarce.setattr(pool.device, "memory", lambda: pool.device.Memory(0, MB))
-        with pytest.raises(Busy, match=r"No space left.*memory is short"):
+        scarce.setattr(device, "memory", lambda: device.Memory(0, MB))
+        with pytest.raises(Busy, match=r"memory is too short.*No space left"):
             chain.stages[0].expect(LayerRange(0, 6), 3000)
     chain.stages[0].expect(LayerRange(0, 6), 3000)
     assert chain.stages[0]._segments.first.kv.pool.cells > 3000
-    assert "No space left" in caplog.text
     np.testing.assert_array_equal(chain.step((second, IDS[:2]))[0], truth)
     chain.close()
 

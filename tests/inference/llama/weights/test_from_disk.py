@@ -193,9 +193,9 @@ def test_recurrent_states_are_not_lent_out_of_the_cells_of_a_session(tmp_path, k
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", "qwen35moe"), tmp_path / "m")
     with in_cells():
         stage = LlamaStage(folder, FRONT, threads=1, kv_bytes=8 * MB, kernels=kernels)
-    stage.limit_caches(stage.state(FRONT).bytes_for(2500), 0, 0)
-    pool = stage.memory.segments.first.kv.pool
-    assert pool.soft_limit >= 2500
+    stage.limit_caches(0, 0)
+    stage.expect(FRONT, 2500)
+    assert stage.memory.segments.first.kv.pool.cells >= 2500
     stage.close()
 
 
