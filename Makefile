@@ -123,7 +123,7 @@ pin: .venv/ready ## move the pin of llama.cpp to BINDINGS and RELEASE, and run i
 	$(BIN)/python -m tests.move_pin $(BINDINGS) $(RELEASE)
 	$(MAKE) .venv/gguf
 	$(BIN)/python -c "from tests.move_pin import record_signature; record_signature()"
-	$(MAKE) test TESTS="tests/install tests/inference/llama tests/chain/copies tests/room/models/test_gguf.py"
+	$(MAKE) test TESTS="tests/install tests/inference/llama tests/chain/replication tests/room/models/test_gguf.py"
 	$(BIN)/python -m tests.docs.architectures
 	$(MAKE) soak TESTS=tests/room/models/test_architectures.py
 

@@ -35,8 +35,8 @@ from meshd.api.http.message import Response
 from meshd.api.http.server import HttpServer
 from meshd.api.metrics.instruments import Instruments
 from meshd.background import BackgroundScheduler
-from meshd.chain.reuse.disk import FOLDER as CACHE_FOLDER
-from meshd.chain.reuse.disk_cache import DiskCache
+from meshd.chain.prefix_cache.disk import FOLDER as CACHE_FOLDER
+from meshd.chain.prefix_cache.disk_cache import DiskCache
 from meshd.chain.routing.bandit import BanditPlanner
 from meshd.chain.routing.memory import remember_routes
 from meshd.chain.routing.service import RouteShareService

@@ -24,7 +24,7 @@ REASONS = {
         models.sources.folder models.sources.gguf_file models.sources.hub:1 models.sources.steps:1 models.sources.table
         staging:1 system.disk cli.launch.command inference.llama_engine.kernels.build models.download.early_trial""",
     "a file that this process has made under a new name": """
-        chain.reuse.disk inference.llama_engine.weights.loading inference.llama_engine.weights.slices:1""",
+        chain.prefix_cache.disk inference.llama_engine.weights.loading inference.llama_engine.weights.slices:1""",
     "a download's own file, in a folder that is named by a hash or a version": """
         install.compiler:2
         install.downloads models.download.huggingface.hub:2 models.download.huggingface.hub_scatter

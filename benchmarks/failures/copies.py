@@ -23,7 +23,7 @@ from benchmarks import Recorder, quantiles
 from benchmarks.rigs import askers
 from benchmarks.rigs.smollm2_gguf import smollm2_gguf
 from benchmarks.speed.hop_cost import new_mesh_key
-from meshd.chain.copies.settings import CopySettings
+from meshd.chain.replication.settings import CopySettings
 from meshd.cli.local_room import LocalRoom
 from meshd.links.identity import mesh_key
 

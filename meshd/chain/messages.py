@@ -31,9 +31,9 @@ from msgspec import Meta, Struct, field, structs
 from meshd.chain.guide import Guide, split_history_untrusted
 from meshd.chain.transcript import Transcript
 from meshd.errors import BadFrame
+from meshd.inference.breakpoints import Marks
 from meshd.inference.engine import MAX_DRAFTS, Choice, DraftCount, DraftIds, Sampling
 from meshd.inference.images import Spans
-from meshd.inference.marks import Marks
 from meshd.inference.schedule import Answers
 from meshd.links.codec import (
     Amount,

@@ -13,9 +13,9 @@ from typing import Protocol
 
 from msgspec import Struct
 
+from meshd.inference.breakpoints import Marks
 from meshd.inference.engine import Choice, Constraint, Sampling
 from meshd.inference.images import PromptImages
-from meshd.inference.marks import Marks
 from meshd.inference.schedule import Answers
 from meshd.signals import Signal
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId, Route, SessionId

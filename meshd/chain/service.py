@@ -21,10 +21,10 @@ from meshd.chain.entry.entry_log import EntryLog
 from meshd.chain.entry.replicas import awaits_weights
 from meshd.chain.entry.route_choice import RouteChooser
 from meshd.chain.messages import Ask, ChainMessage, ForEntry, LossReason, Need, Step, Transcribe, Void
+from meshd.chain.prefix_cache.messages import Follow
+from meshd.chain.prefix_cache.shared_prefill import SharedPrefills
 from meshd.chain.relay.relay import Relay, StateSource
 from meshd.chain.request import Events, GenerationRequest, NextTurn
-from meshd.chain.reuse.messages import Follow
-from meshd.chain.reuse.shared_prefill import SharedPrefills
 from meshd.chain.routing.cost import DraftEstimate
 from meshd.chain.routing.planner import Planner
 from meshd.chain.streams import SessionStreams

@@ -9,8 +9,8 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct, structs
 
+from meshd.inference.breakpoints import Marks, marks_up_to, with_marks
 from meshd.inference.engine import Opening
-from meshd.inference.marks import Marks, marks_up_to, with_marks
 from meshd.inference.schedule import Answers, Schedule, same_ids
 from meshd.links.codec import HexNodeId, Position
 from meshd.vocabulary import LayerRange, SessionId

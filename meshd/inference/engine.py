@@ -18,8 +18,8 @@ from typing import Annotated, Final, Protocol, runtime_checkable
 from msgspec import Meta, Struct
 
 from meshd.errors import MeshdError
+from meshd.inference.breakpoints import Marks
 from meshd.inference.images import Spans
-from meshd.inference.marks import Marks
 from meshd.inference.misses import Reuse
 from meshd.inference.prefix import Prefix, prompt_prefix
 from meshd.inference.schedule import Answers, Schedule

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from meshd.chain.reuse import disk
+from meshd.chain.prefix_cache import disk
 from meshd.errors import LocalError
 from meshd.gossip.invites.service import FILE as INVITES
 from meshd.gossip.room_list.service import FILE as ROOM_MODELS

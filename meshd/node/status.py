@@ -21,8 +21,8 @@ from meshd.api.node import Forwarder
 from meshd.background import BackgroundScheduler
 from meshd.background_policy import activity_of
 from meshd.chain.context import best_route
+from meshd.chain.prefix_cache.disk_cache import DiskCache
 from meshd.chain.request import Chain
-from meshd.chain.reuse.disk_cache import DiskCache
 from meshd.chain.routing.planner import Planner
 from meshd.config import Config
 from meshd.directory import Directory, Roster

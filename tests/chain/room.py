@@ -11,11 +11,11 @@ from typing import Any
 import trio
 import trio.testing
 
-from meshd.chain.copies.service import CopyService
-from meshd.chain.copies.settings import CopySettings
 from meshd.chain.drafts.lookup import LookupDrafts
+from meshd.chain.prefix_cache.service import ReuseService
+from meshd.chain.replication.service import CopyService
+from meshd.chain.replication.settings import CopySettings
 from meshd.chain.request import Finished, GenerationRequest, Tokens
-from meshd.chain.reuse.service import ReuseService
 from meshd.chain.routing.planner import Planner
 from meshd.chain.service import ChainService
 from meshd.directory import Directory, Member

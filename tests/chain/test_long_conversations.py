@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from meshd.chain.entry.replicas import DirectoryReplicas
+from meshd.chain.prefix_cache.kv_space import KvLoad, KvSpace
 from meshd.chain.recovery import REPLICATION_WAIT_S, ReplacementPolicy
-from meshd.chain.reuse.kv_space import KvLoad, KvSpace
 from meshd.chain.routing.bandit import BanditPlanner
 from meshd.models.hash_model import HashModel
 from meshd.models.sizes.kv_budget import kv_bytes_for

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from meshd.chain.context import CONTEXT_HOLD_S
-from meshd.chain.copies.settings import CopySettings
 from meshd.chain.entry.request_limit import RequestLimit
+from meshd.chain.replication.settings import CopySettings
 from meshd.chain.request import GenerationRequest
 from meshd.errors import Busy, ContextLengthExceeded, StageUnavailable
 from meshd.inference.engine import Sampling

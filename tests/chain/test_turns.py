@@ -11,8 +11,8 @@ from meshd.inference.hash_engine import reference
 from meshd.inference.schedule import Schedule
 from meshd.inference.served import ServedModel
 from meshd.vocabulary import Health, LayerRange
-from tests.chain.copies.faults import spoil
-from tests.chain.copies.rooms import BACK, ENTRY, FRONT, OTHER_ENTRY, WHOLE, computed, room_of, virtual
+from tests.chain.replication.faults import spoil
+from tests.chain.replication.rooms import BACK, ENTRY, FRONT, OTHER_ENTRY, WHOLE, computed, room_of, virtual
 from tests.chain.room import LAYERS, Outcome, node_id, open_room, three_stages
 from tests.chain.turns import TOKENS, pinned, said, turn
 from tests.fakes.drafts import ScriptedDrafts

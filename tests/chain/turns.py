@@ -5,7 +5,7 @@ import trio
 from meshd.chain.request import GenerationRequest
 from meshd.inference.hash_engine import reference
 from meshd.inference.text.text import HashText
-from tests.chain.copies.rooms import ENTRY
+from tests.chain.replication.rooms import ENTRY
 from tests.chain.room import LAYERS, node_id
 
 MARKS = HashText(None).template.turns

@@ -13,12 +13,12 @@ from unittest import mock
 import trio
 
 from meshd import system
-from meshd.chain.copies.service import CopyService
-from meshd.chain.copies.settings import CopySettings
 from meshd.chain.drafts.guesses import Drafts
+from meshd.chain.prefix_cache import prefix_lookup
+from meshd.chain.prefix_cache.service import ReuseService
+from meshd.chain.replication.service import CopyService
+from meshd.chain.replication.settings import CopySettings
 from meshd.chain.request import Finished, GenerationRequest, Tokens
-from meshd.chain.reuse import prefix_lookup
-from meshd.chain.reuse.service import ReuseService
 from meshd.chain.service import ChainService
 from meshd.directory import Directory, Member
 from meshd.errors import MeshdError

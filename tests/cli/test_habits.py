@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from meshd.chain.reuse import disk
+from meshd.chain.prefix_cache import disk
 from meshd.chain.transcript import Transcript
 from meshd.models.download.pull import PullHooks, pull
 from meshd.models.presets import NO_PRESET, Preset, preset_in, read_presets, set_preset

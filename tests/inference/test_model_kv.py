@@ -27,7 +27,7 @@ from meshd.models.sizes.kv_budget import kv_bytes_for
 from meshd.models.storage.store import LocalModel
 from meshd.planning.node_memory import KvUse, divide_kv
 from meshd.vocabulary import MB, LayerRange
-from tests.chain.copies.rooms import virtual
+from tests.chain.replication.rooms import virtual
 
 SPEC = parse_hash_model("hash:8").spec
 FRONT, BACK = LayerRange(0, 4), LayerRange(4, 8)

@@ -13,7 +13,7 @@ from meshd.errors import BadFrame, LinkLost
 from meshd.node import bandwidth
 from meshd.node.bandwidth import MAX_EARLY_PEERS, REFRESH_S, BandwidthMeter, measure
 from meshd.vocabulary import Advert, LayerRange, NodeId, Offer
-from tests.chain.copies.rooms import virtual
+from tests.chain.replication.rooms import virtual
 from tests.links import pools
 from tests.links.link_pair import B, Ends, Radio
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from meshd.chain.reuse import disk
+from meshd.chain.prefix_cache import disk
 from meshd.cli import run
 from meshd.node import log_file
 from meshd.node.leaving import forget_room

@@ -11,7 +11,7 @@ from unittest import mock
 import httpx
 import pytest
 
-from meshd.chain.reuse import disk
+from meshd.chain.prefix_cache import disk
 from meshd.cli.local_room import LocalRoom
 from meshd.inference.llama_engine import devices, location
 from meshd.install import chosen_llama

@@ -9,7 +9,7 @@ import pytest
 from meshd.errors import BadTensor, NeedRows
 from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, MarkCopy, StorePiece
 from meshd.inference.worker.calls.messages import Positions
-from tests.chain.copies.faults import DAMAGES, damaged
+from tests.chain.replication.faults import DAMAGES, damaged
 from tests.fakes.rehearsal import answer
 
 

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 import trio
 
-from meshd.chain.copies.settings import CopySettings
+from meshd.chain.replication.settings import CopySettings
 from tests.sim.whole.models import story
 from tests.sim.whole.world import NODE
 

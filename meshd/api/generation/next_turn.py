@@ -1,4 +1,4 @@
-"""Predicts how a chat's next prompt will begin, for cache warming (`chain/reuse/prewarm.py`)."""
+"""Predicts how a chat's next prompt will begin, for cache warming (`chain/prefix_cache/prewarm.py`)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from meshd.api.parsing.body import EntryModel, chat_prompt, is_continued
 from meshd.chain.request import Chain, Finished, GenerationRequest
 from meshd.chain.steps import pack_ids
 from meshd.chain.transcript import BLOCK_TOKENS
-from meshd.inference.marks import marks_up_to
+from meshd.inference.breakpoints import marks_up_to
 from meshd.inference.schedule import Schedule, same_ids
 
 # The history for a chat's next turn is prefilled in advance only if more than this many of its tokens are not cached.

@@ -1,4 +1,4 @@
-"""Finds where a chat's system prompt prefix ends, and places its cache breakpoints (see `inference/marks.py`).
+"""Finds where a chat's system prompt prefix ends, and places its cache breakpoints (see `inference/breakpoints.py`).
 
 The prefix is everything before the user's first real message. Chat templates move, join and trim text, so a position is
 found with a probe: the conversation is truncated there and rendered, and its tokens are compared with the prompt's. A
@@ -21,7 +21,7 @@ from meshd.api.parsing.presets import is_instruction
 from meshd.chain.request import GenerationRequest
 from meshd.chain.steps import pack_ids
 from meshd.errors import Busy, CallerError
-from meshd.inference.marks import MIN_BREAKPOINT_POSITION, Marks, system_prompt_marks, with_marks
+from meshd.inference.breakpoints import MIN_BREAKPOINT_POSITION, Marks, system_prompt_marks, with_marks
 from meshd.inference.schedule import same_ids
 
 AGENT_HEADER: Final = "x-mesh-agent"  # Agents started by `meshd launch` send their name in this header.

@@ -34,6 +34,10 @@ from meshd.chain.entry.request_limit import RequestLimit
 from meshd.chain.entry.route_choice import RouteChooser, RouteWait
 from meshd.chain.entry.session import Session
 from meshd.chain.messages import ChainMessage, LossReason, Lost
+from meshd.chain.prefix_cache.leaders import LongPrefill
+from meshd.chain.prefix_cache.prewarm import Prewarmer
+from meshd.chain.prefix_cache.shared_prefill import SharedPrefills
+from meshd.chain.prefix_cache.warm_routes import WarmRoute
 from meshd.chain.recovery import PENALTY_S
 from meshd.chain.request import (
     Closed,
@@ -50,10 +54,6 @@ from meshd.chain.request import (
     Timings,
     Tokens,
 )
-from meshd.chain.reuse.leaders import LongPrefill
-from meshd.chain.reuse.prewarm import Prewarmer
-from meshd.chain.reuse.shared_prefill import SharedPrefills
-from meshd.chain.reuse.warm_routes import WarmRoute
 from meshd.chain.routing.cost import activation_bytes, head_layers, wire_s
 from meshd.chain.routing.offline_holders import explained
 from meshd.chain.routing.planner import PlannedRoute, Planner

@@ -12,10 +12,10 @@ from typing import Final
 
 from meshd.chain.effects import Send
 from meshd.chain.messages import Opened, Transcribe
+from meshd.chain.prefix_cache import thresholds
+from meshd.chain.prefix_cache.prefix_lookup import HopAddress, PrefixLookup
 from meshd.chain.recovery import Replicas, Swap
 from meshd.chain.request import GenerationRequest, HopReport
-from meshd.chain.reuse import thresholds
-from meshd.chain.reuse.prefix_lookup import HopAddress, PrefixLookup
 from meshd.chain.steps import Attempt, StepBuilder
 from meshd.inference.images import cut_before
 from meshd.vocabulary import Hop, NodeId, Route

@@ -29,10 +29,10 @@ from meshd.chain.entry.replicas import (
     nodes_without_vision,
 )
 from meshd.chain.entry.rerouter import RETRY_S, VERIFICATION_WAIT_S
+from meshd.chain.prefix_cache.affinity import holds_the_only_state, is_busy, prefers_warm_route
+from meshd.chain.prefix_cache.kv_space import KvSpace
+from meshd.chain.prefix_cache.warm_routes import COLD, WarmRoute, WarmRoutes
 from meshd.chain.request import GenerationRequest
-from meshd.chain.reuse.affinity import holds_the_only_state, is_busy, prefers_warm_route
-from meshd.chain.reuse.kv_space import KvSpace
-from meshd.chain.reuse.warm_routes import COLD, WarmRoute, WarmRoutes
 from meshd.chain.routing.bandit import label
 from meshd.chain.routing.cost import (
     TYPICAL_RESPONSE_TOKENS,

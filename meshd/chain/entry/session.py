@@ -75,9 +75,9 @@ from meshd.chain.messages import (
     Skipped,
     Void,
 )
+from meshd.chain.prefix_cache.prefix_lookup import PrefixLookup
 from meshd.chain.recovery import ReplacementPolicy, Replicas, Rerouted, Swap, chained, joined
 from meshd.chain.request import GenerationRequest, HopReport, Recovery
-from meshd.chain.reuse.prefix_lookup import PrefixLookup
 from meshd.chain.routing.black_holes import black_hole_among
 from meshd.chain.routing.cost import Pace
 from meshd.chain.steps import WINDOW_ROWS, Attempt, StepBuilder, scored_rows

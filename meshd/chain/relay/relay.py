@@ -16,8 +16,8 @@ from msgspec import Struct
 
 from meshd.chain.effects import Abort, Begin, Compute, Forget, HopEffect, ReadLog, Send, TakeOver, Vacate
 from meshd.chain.messages import Ask, ChainMessage, ForEntry, LossReason, Phase, Progress
+from meshd.chain.prefix_cache.kv_space import KvLoad
 from meshd.chain.relay.hops import CachedPrefix, HeldLayers, HopTable, LoggedRows, Missing, Outcome, RunFailed
-from meshd.chain.reuse.kv_space import KvLoad
 from meshd.chain.streams import SessionStreams
 from meshd.chain.transcript import Transcript
 from meshd.errors import BadTensor, Busy, GrammarFailed, MeshdError, NeedRows, RangeNotHeld
@@ -46,7 +46,7 @@ class RoomState(NamedTuple):
 class StateSource(Protocol):
     """The interface through which a hop gets KV state that need not be computed again.
 
-    `chain.reuse.service.ReuseService` implements it.
+    `chain.prefix_cache.service.ReuseService` implements it.
     """
 
     @property

@@ -19,7 +19,7 @@ def cache(
     as_json: Json = False,
 ) -> None:
     """Show the size of this device's prompt cache on disk (--cache-disk-mb), or erase it."""
-    from meshd.chain.reuse import disk
+    from meshd.chain.prefix_cache import disk
 
     folder = state_dir(state) / disk.FOLDER
     with naming_the_folder(folder):

@@ -65,7 +65,7 @@ def remove(
 
 def _erase_prompts(digest: str, state: Path) -> None:
     """Erase a deleted model's entries from the local on-disk prompt cache. Other nodes erase their own."""
-    from meshd.chain.reuse import disk
+    from meshd.chain.prefix_cache import disk
 
     with naming_the_folder(state / disk.FOLDER):
         disk.erase_models(state / disk.FOLDER, digests_in_all_dtypes([digest]))

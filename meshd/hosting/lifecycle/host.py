@@ -15,12 +15,12 @@ import trio
 
 from meshd.background import BackgroundScheduler
 from meshd.chain.context import best_route
-from meshd.chain.copies.service import CopyService
-from meshd.chain.copies.settings import CopySettings
 from meshd.chain.embeddings.service import EmbeddingService
+from meshd.chain.prefix_cache.disk_cache import DiskCache
+from meshd.chain.prefix_cache.service import ReuseService
+from meshd.chain.replication.service import CopyService
+from meshd.chain.replication.settings import CopySettings
 from meshd.chain.request import Finished, GenerationRequest, Observation, Observed, Started, Tokens
-from meshd.chain.reuse.disk_cache import DiskCache
-from meshd.chain.reuse.service import ReuseService
 from meshd.chain.routing.planner import Planner
 from meshd.chain.service import ChainService
 from meshd.chain.vision.service import VisionService

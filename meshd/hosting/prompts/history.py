@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from meshd.chain.reuse import thresholds
+from meshd.chain.prefix_cache import thresholds
 from meshd.directory import Directory
 from meshd.inference.misses import NO_CHECKPOINT
 from meshd.inference.schedule import ID_BYTES, same_ids

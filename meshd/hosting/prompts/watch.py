@@ -7,9 +7,9 @@ from typing import Any, Final
 import trio
 from msgspec import UNSET
 
+from meshd.chain.prefix_cache import thresholds
 from meshd.chain.report import answer_fields
 from meshd.chain.request import Closed, Finished, GenerationRequest, Observation, Observed, Prefilled, Tokens
-from meshd.chain.reuse import thresholds
 from meshd.chain.steps import pack_ids
 from meshd.directory import Roster
 from meshd.eventlog import EventLog

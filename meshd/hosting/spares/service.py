@@ -21,8 +21,8 @@ from typing import Final
 import trio
 
 from meshd.background_policy import BackgroundJob
-from meshd.chain.copies.service import HANDOVER_TIMEOUT_S, SPARE_ANNOUNCE_S
 from meshd.chain.entry.replicas import spared
+from meshd.chain.replication.service import HANDOVER_TIMEOUT_S, SPARE_ANNOUNCE_S
 from meshd.directory import Directory, Roster
 from meshd.errors import MeshdError
 from meshd.eventlog import EventLog

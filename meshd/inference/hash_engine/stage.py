@@ -16,9 +16,9 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from meshd.errors import NeedRows, RangeNotHeld
+from meshd.inference.breakpoints import Marks, marks_up_to, with_marks
 from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine.arithmetic import ROW_BYTES, VOCABULARY, HashArithmetic
-from meshd.inference.marks import Marks, marks_up_to, with_marks
 from meshd.inference.prefix import BLOCK_TOKENS
 from meshd.inference.worker.copying_stage import StateRows
 from meshd.inference.worker.stage import Item

@@ -11,7 +11,7 @@ import numpy as np
 
 from meshd.inference.llama_engine.devices import unused_features
 from meshd.inference.llama_engine.ggml import Array
-from meshd.inference.llama_engine.kv.pool import PASS_ROWS
+from meshd.inference.llama_engine.kv.cell_pool import PASS_ROWS
 from meshd.inference.llama_engine.kv.states import LlamaState
 from meshd.inference.llama_engine.library import describe
 from meshd.inference.llama_engine.stage import DECODE_BATCH_SIZES, LlamaStage

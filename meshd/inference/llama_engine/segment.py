@@ -23,8 +23,8 @@ from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
 from meshd.inference.llama_engine.graph.known_nodes import is_known_as
 from meshd.inference.llama_engine.graph.matmul import Matrix
 from meshd.inference.llama_engine.graph.passes import Pass
+from meshd.inference.llama_engine.kv.cell_pool import CellPool
 from meshd.inference.llama_engine.kv.interface import SegmentKv
-from meshd.inference.llama_engine.kv.pool import Pool
 from meshd.inference.llama_engine.library import Model
 from meshd.inference.llama_engine.settings import SegmentSettings
 from meshd.inference.llama_engine.weights.interface import SegmentWeights
@@ -123,7 +123,7 @@ class Segment:
     def regain_gpus(self) -> None:
         """Move weights from RAM back to the GPUs if they fit again. Raises Busy."""
         pool = self.kv.pool
-        if isinstance(pool, Pool) and self.weights.would_return(pool.fitted_cells):
+        if isinstance(pool, CellPool) and self.weights.would_return(pool.fitted_cells):
             pool.tighten()
 
     def close(self) -> None:
@@ -168,10 +168,10 @@ class Segments:
         """Return the segments that overlap ``layers``."""
         return [segment for segment in self._all if segment.layers.overlaps(layers)]
 
-    def pools(self, layers: LayerRange | None = None) -> list[Pool]:
+    def pools(self, layers: LayerRange | None = None) -> list[CellPool]:
         """Return the pools of llama.cpp's KV cells in all segments, or in those of ``layers``. A paged cache has none."""
         pools = (segment.kv.pool for segment in (self._all if layers is None else self.of(layers)))
-        return [pool for pool in pools if isinstance(pool, Pool)]
+        return [pool for pool in pools if isinstance(pool, CellPool)]
 
     def forget(self, sequence: int, start: int = 0) -> None:
         """Remove a sequence's tokens from position ``start`` onwards, in every segment."""

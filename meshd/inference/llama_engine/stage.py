@@ -4,7 +4,7 @@ llama.cpp selects kernels by batch size, and they round differently. For batch i
 depend only on its position. Prefill runs one pass per block of `PASS_ROWS` positions, counted from the start of the
 prompt and split at responses. Decode rows are batched, but use the single-row kernels (`matmul.py`). If steps align
 with blocks, a row's result depends only on its session's tokens and schedule, not on batching or replay (see also
-`pool.py`). None of this is needed when meshd's own kernels compute the whole graph (`kernels/`): any rows may then
+`cell_pool.py`). None of this is needed when meshd's own kernels compute the whole graph (`kernels/`): any rows may then
 share a pass.
 
 A route may use only some of the layers, as when a node with 0..30 replaces one with 15..30. On the CPU, the pass skips
@@ -29,6 +29,7 @@ import numpy as np
 from msgspec import msgpack, structs
 
 from meshd.errors import BadTensor, NeedRows, RangeNotHeld
+from meshd.inference.breakpoints import GENERATION_PROMPT_TOKENS
 from meshd.inference.engine import PoolResize
 from meshd.inference.images import joined_at, pass_end, rotary_positions
 from meshd.inference.llama_engine import arithmetic
@@ -44,8 +45,8 @@ from meshd.inference.llama_engine.graph.matmul import MAX_DECODE_ROWS, Matrix
 from meshd.inference.llama_engine.graph.passes import Pass
 from meshd.inference.llama_engine.kernels.coverage import EXTENDED_SUITES
 from meshd.inference.llama_engine.kernels.native import KNOWN_FINGERPRINTS, Kernels, Suite
+from meshd.inference.llama_engine.kv.cell_pool import PASS_ROWS
 from meshd.inference.llama_engine.kv.copier import LlamaCopier
-from meshd.inference.llama_engine.kv.pool import PASS_ROWS
 from meshd.inference.llama_engine.kv.states import LlamaState
 from meshd.inference.llama_engine.kv.value_types import KV_F16, KV_F32, KV_Q8, KvType
 from meshd.inference.llama_engine.library import start, used_features
@@ -56,7 +57,6 @@ from meshd.inference.llama_engine.variants import load_segment, sessions_for
 from meshd.inference.llama_engine.weights.from_disk.streamer import WeightStreamer
 from meshd.inference.llama_engine.weights.reader import WeightReader
 from meshd.inference.llama_engine.weights.token_table import TokenTable
-from meshd.inference.marks import GENERATION_PROMPT_TOKENS
 from meshd.inference.worker.copying_stage import Bytes, StateRows
 from meshd.inference.worker.kv.block_table import BlockStore
 from meshd.inference.worker.stage import Item, in_passes

@@ -22,6 +22,7 @@ from typing import Final
 import trio
 
 from meshd.errors import BadFrame, DoesNotFit, EngineFailed, LinkLost, MeshdError, ModelRefused
+from meshd.inference.breakpoints import Marks
 from meshd.inference.engine import (
     BeginCopy,
     BePartner,
@@ -44,7 +45,6 @@ from meshd.inference.engine import (
     Withdraw,
 )
 from meshd.inference.engines import engine_of
-from meshd.inference.marks import Marks
 from meshd.inference.misses import Reuse
 from meshd.inference.pooling import PoolInputs
 from meshd.inference.worker.calls import framing, messages

@@ -1,4 +1,4 @@
-"""The interface between a worker and an engine that supports KV replication (`kv/copies.py`)."""
+"""The interface between a worker and an engine that supports KV replication (`kv/replication.py`)."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ from meshd.inference.worker.calls import messages
 from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, to_error_reply
 from meshd.inference.worker.copying_stage import CopyingStage
 from meshd.inference.worker.drafting import HeadDrafting
-from meshd.inference.worker.kv import copies
+from meshd.inference.worker.kv import replication
 from meshd.inference.worker.kv.ledger import KvLedger, Use
 from meshd.inference.worker.kv.prefix_cache import LastRow
 from meshd.inference.worker.kv.sessions import Sessions
@@ -170,10 +170,10 @@ class Loop:
             pool.after_resize = self._after_resize
         self._sessions: Sessions[State] = Sessions(self._ledger, new=stage.state, ttl_s=config.prefix_ttl_s)
         self._ahead = RunAhead(stage, self._sessions, allowed=may_run_ahead, withdraw=self._withdraw)
-        self._copies: copies.WorkerCopies | None = None
+        self._copies: replication.WorkerReplication | None = None
         if copying:
             blocks = kept.blocks if kept else None
-            self._copies = copies.WorkerCopies(cast(CopyingStage, stage), self._sessions, config, blocks)
+            self._copies = replication.WorkerReplication(cast(CopyingStage, stage), self._sessions, config, blocks)
         if isinstance(stage, StreamingStage):
             stage.between_reads = self.export_within_pass
         if kept is not None:
@@ -384,7 +384,7 @@ class Loop:
                     if len(self._stateless) >= _MAX_STATELESS:
                         raise Busy(f"{_MAX_STATELESS} stateless calls wait already")
                     self._stateless.append(call)
-                case kind if kind in copies.KINDS and self._copies is not None:
+                case kind if kind in replication.KINDS and self._copies is not None:
                     self._copy(call, self._copies)
                 case kind if kind in messages.PAIRING_KINDS:
                     self._answers.reply(call.number, cast(PairingStage, self._stage).pair(call.message))
@@ -532,7 +532,7 @@ class Loop:
                 self.stands_by = messages.StandBy.read_untrusted(message).standing
         return None
 
-    def _copy(self, call: WorkerCall, kept: copies.WorkerCopies) -> None:
+    def _copy(self, call: WorkerCall, kept: replication.WorkerReplication) -> None:
         if call.message.kind == Restore.KIND:
             self._ahead.discard_all()
         self._answers.reply(call.number, kept.answer(call.message, self._clock()))

@@ -27,8 +27,8 @@ from meshd.inference.worker.calls import messages
 from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, pick, to_error_reply
 from meshd.inference.worker.copying_stage import Bytes, StateFormat, StateRows
 from meshd.inference.worker.kv.block_table import BlockStore
-from meshd.inference.worker.kv.copy_store import CopyStore, StandingCopy
 from meshd.inference.worker.kv.ledger import COPIES, KvLedger
+from meshd.inference.worker.kv.replication_store import ReplicationStore, StandingCopy
 from meshd.links.interface import Message
 from meshd.models.formats.manifest import read_manifest
 from meshd.models.sizes.kv_budget import kv_bytes_for, tokens_held
@@ -163,7 +163,7 @@ class Sleeper:
         """Serve calls until one needs the stage, and return that call and all later arrivals. Raises EOFError."""
         model = f"{self.config.digest} {self.loaded.layout}"
         ledger = KvLedger(self.kept.kv_bytes, borrows=True)
-        store = CopyStore(model, self._format, ledger, self.kept.blocks)
+        store = ReplicationStore(model, self._format, ledger, self.kept.blocks)
         store.adopt(self.kept.copies)
         while True:
             vitals.tick += 1
@@ -188,7 +188,12 @@ class Sleeper:
                 system.trim_heap()
 
     def _wait_for_memory(
-        self, message: Message, later: list[WorkerCall | Withdrawn], link: WorkerLink, vitals: Vitals, store: CopyStore
+        self,
+        message: Message,
+        later: list[WorkerCall | Withdrawn],
+        link: WorkerLink,
+        vitals: Vitals,
+        store: ReplicationStore,
     ) -> list[WorkerCall | Withdrawn]:
         """Wait until the in-memory engine has freed the KV memory for ``message``, and return the arrivals after it.
 
@@ -209,7 +214,7 @@ class Sleeper:
                 self._answer(call, link, store)
         return later
 
-    def _tokens_for(self, message: Message, store: CopyStore) -> int:
+    def _tokens_for(self, message: Message, store: ReplicationStore) -> int:
         """Return the length of the session that ``message`` wakes the worker for, or 0 if it needs no new memory."""
         with contextlib.suppress(BadFrame):  # The worker's loop rejects a malformed call.
             match message.kind:
@@ -237,7 +242,7 @@ class Sleeper:
         self.kept = RetainedKv(kept.kv_bytes, kept.space_bytes, kept.occupied_bytes)
         return kept
 
-    def _answer(self, call: WorkerCall, link: WorkerLink, store: CopyStore) -> bool:
+    def _answer(self, call: WorkerCall, link: WorkerLink, store: ReplicationStore) -> bool:
         """Handle a call while the stage is unloaded. Returns False if the stage must be reloaded for it."""
         try:
             reply = self._reply(call.message, store)
@@ -249,7 +254,7 @@ class Sleeper:
             link.reply(call.number, reply)
         return True
 
-    def _reply(self, message: Message, store: CopyStore) -> Message | None:
+    def _reply(self, message: Message, store: ReplicationStore) -> Message | None:
         match message.kind:
             case BeginCopy.KIND:
                 begin = BeginCopy.read_untrusted(message)
@@ -279,7 +284,7 @@ class Sleeper:
                 raise _StageNeededError
         return None
 
-    def _restart(self, link: WorkerLink, store: CopyStore) -> None:
+    def _restart(self, link: WorkerLink, store: ReplicationStore) -> None:
         """Re-execute this process, and pass the sleeping state to the new program.
 
         This returns only on failure, such as a full disk. The libraries then stay loaded.

@@ -40,7 +40,7 @@ class State(Protocol):
 
 @runtime_checkable
 class MarkableState(Protocol):
-    """A `State` that cannot roll back to every position, and so uses cache breakpoints (`inference/marks.py`)."""
+    """A `State` that cannot roll back to every position, and so uses cache breakpoints (`inference/breakpoints.py`)."""
 
     def mark(self, evict: Callable[[], bool] = bool, /) -> None:
         """Save a long-lived checkpoint at the current position if there is space. ``evict`` may be called to free space."""

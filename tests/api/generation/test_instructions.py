@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from meshd.inference.marks import system_prompt_marks
+from meshd.inference.breakpoints import system_prompt_marks
 from tests.api.generation.openai_client import official
 from tests.api.rig import SPEC, Rig
 

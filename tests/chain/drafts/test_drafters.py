@@ -19,7 +19,7 @@ from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine import reference
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.vocabulary import Health, Hop, LayerRange
-from tests.chain.copies.rooms import BACK, FRONT, WHOLE, virtual
+from tests.chain.replication.rooms import BACK, FRONT, WHOLE, virtual
 from tests.chain.room import LAYERS, node_id, open_room, spec
 
 PROMPT = tuple(b"The capital of France is")

@@ -15,7 +15,7 @@ from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine import reference
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.models.hash_draft import HashDraft
-from tests.chain.copies.rooms import virtual
+from tests.chain.replication.rooms import virtual
 from tests.chain.room import LAYERS, node_id, open_room, spec, three_stages
 
 pytestmark = pytest.mark.slow

@@ -3,8 +3,8 @@
 import pytest
 
 from meshd.chain.entry import entry
+from meshd.chain.prefix_cache.prefix_lookup import MAX_LOOKUP_TIMEOUT_S
 from meshd.chain.request import GenerationRequest
-from meshd.chain.reuse.prefix_lookup import MAX_LOOKUP_TIMEOUT_S
 from meshd.chain.steps import Attempt, gpu_chunk_rows, single_node_chunk_tokens, window_rows_of
 from meshd.vocabulary import LayerRange
 from tests.chain.room import open_room, run

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from meshd.chain.reuse.affinity import prefers_warm_route
+from meshd.chain.prefix_cache.affinity import prefers_warm_route
 from meshd.chain.routing.bandit import BanditPlanner
 from meshd.chain.routing.cost import HOP_OVERHEAD_S, DraftEstimate, RequestShape, least_step_s, route_cost
 from meshd.vocabulary import Health, Hop, LayerRange

@@ -2,9 +2,9 @@
 
 from dataclasses import replace
 
-from meshd.chain.copies.placement import standbys
 from meshd.chain.entry.replicas import DirectoryReplicas
 from meshd.chain.recovery import HopLiveness
+from meshd.chain.replication.placement import standbys
 from meshd.chain.routing.bandit import BanditPlanner
 from meshd.chain.routing.cost import RequestShape
 from meshd.vocabulary import Hop, LayerRange

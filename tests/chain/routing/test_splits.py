@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from meshd.chain.entry.timing import HopTimings
 from meshd.chain.messages import Trace
-from meshd.chain.reuse.affinity import prefers_warm_route
+from meshd.chain.prefix_cache.affinity import prefers_warm_route
 from meshd.chain.routing import splits
 from meshd.chain.routing.bandit import BanditPlanner
 from meshd.chain.routing.cost import DraftEstimate, Pace, RequestShape

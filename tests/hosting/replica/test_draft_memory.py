@@ -26,7 +26,7 @@ from meshd.models.storage.store import LocalModel
 from meshd.planning.footprint import Footprint
 from meshd.signals import Signal
 from meshd.vocabulary import MB, Health, LayerRange
-from tests.chain.copies.rooms import virtual
+from tests.chain.replication.rooms import virtual
 from tests.chain.room import node_id
 from tests.fakes.services import FakeRoster
 

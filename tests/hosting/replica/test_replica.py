@@ -8,7 +8,7 @@ from meshd.hosting.replica.placement import Placement
 from meshd.hosting.replica.replica import NodeMemory
 from meshd.models.hash_model import parse_hash_model
 from meshd.planning.footprint import Footprint
-from tests.chain.copies.rooms import virtual
+from tests.chain.replication.rooms import virtual
 
 
 class Holder:

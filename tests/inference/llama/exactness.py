@@ -10,7 +10,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from meshd.inference.llama_engine.calibration import calibrate
-from meshd.inference.llama_engine.kv.pool import Pool
+from meshd.inference.llama_engine.kv.cell_pool import CellPool
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.worker.stage import Item
 from meshd.models.formats.manifest import read_facts, read_manifest
@@ -108,13 +108,13 @@ def assert_stages_give(truth, folder: Path, *, tolerance: float = 0.0, edges=(),
 
 
 def compact(pool):
-    if isinstance(pool, Pool):
+    if isinstance(pool, CellPool):
         pool.make_space(1)
 
 
 def enlarge(pool):
     """Move a pool of cells, or the recurrent states beside a paged cache, into a larger context."""
-    if isinstance(pool, Pool):
+    if isinstance(pool, CellPool):
         pool._resize(2 * pool.cells)
     else:
         pool.renew(2 * pool.context.cells)

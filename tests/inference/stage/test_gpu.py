@@ -21,7 +21,7 @@ from meshd.inference.torch_engine.stage import Item, TorchStage
 from meshd.inference.worker.stage import in_passes
 from meshd.system.device import Gpu
 from meshd.vocabulary import MB, LayerRange
-from tests.chain.copies.workers import COPIED, IDS, PROMPT, Worker, there_and_back
+from tests.chain.replication.workers import COPIED, IDS, PROMPT, Worker, there_and_back
 from tests.inference import fake_gpu
 from tests.inference.fake_gpu import CARD
 from tests.inference.stage.batches import assert_same_state, together

@@ -14,7 +14,7 @@ from meshd.inference.worker.copying_stage import StateRows
 from meshd.inference.worker.kv.block_pool import BLOCK_TOKENS, BlockPool, Heads
 from meshd.inference.worker.kv.block_table import BlockStore, BlockTable
 from meshd.inference.worker.kv.positions import PositionSet
-from meshd.inference.worker.kv.replica import Copy, ReplicatedLayer
+from meshd.inference.worker.kv.replicated_cache import Copy, ReplicatedLayer
 from meshd.vocabulary import LayerRange
 
 # These are keys and values of different sizes, as in MiMo, and a latent cache with one head.

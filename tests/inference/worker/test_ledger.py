@@ -12,12 +12,12 @@ from meshd.errors import Busy, NeedRows
 from meshd.inference.engine import BeginCopy, StorePiece
 from meshd.inference.prefix import Prefix, prompt_prefix
 from meshd.inference.schedule import Schedule
-from meshd.inference.worker.kv.copy_store import CopyStore
 from meshd.inference.worker.kv.ledger import CACHED, COPIES, LIVE_CHAT_TTL_S, LIVE_CHATS, Account, KvLedger, Use
+from meshd.inference.worker.kv.replication_store import ReplicationStore
 from meshd.inference.worker.kv.sessions import Sessions
 from meshd.planning.node_memory import CopyReserve
 from meshd.vocabulary import LayerRange
-from tests.chain.copies.faults import sealed
+from tests.chain.replication.faults import sealed
 
 LAYER = LayerRange(0, 1)
 BUDGET = 20_000
@@ -113,7 +113,7 @@ class Node:
         self.pool = Pool(cells=cells)
         self.ledger = self.pool.ledger = KvLedger(BUDGET, pool=self.pool if pooled else None, **ledger)
         self.sessions = Sessions(self.ledger, new=lambda _: state(), ttl_s=4 * LIVE_CHAT_TTL_S)
-        self.store = CopyStore("m", Form(), self.ledger)
+        self.store = ReplicationStore("m", Form(), self.ledger)
         self.now = 0.0
 
     def begin(self, chat, tokens):

@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from meshd.chain.entry.replicas import DirectoryReplicas
+from meshd.chain.prefix_cache.affinity import prefers_warm_route
 from meshd.chain.recovery import ReplacementPolicy
-from meshd.chain.reuse.affinity import prefers_warm_route
 from meshd.chain.routing.bandit import BanditPlanner
 from meshd.chain.routing.cost import RequestShape
 from meshd.election.effects import AskHold, Drop, Load

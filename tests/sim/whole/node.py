@@ -26,7 +26,7 @@ from meshd.inference.hash_engine.engine import HashEngine
 from meshd.links.identity.node_key import Identity, NodeKey
 from meshd.node.listen import Sockets
 from meshd.vocabulary import Endpoint, LayerRange, NodeId
-from tests.chain.copies.faults import spoil
+from tests.chain.replication.faults import spoil
 from tests.sim.whole.net import Listener, Net
 from tests.sim.whole.world import NODE, Processes
 

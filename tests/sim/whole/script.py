@@ -22,12 +22,12 @@ from unittest import mock
 import trio
 
 from meshd.background_policy import RULES, BackgroundJob
-from meshd.chain.copies.settings import CopySettings
-from meshd.chain.reuse import disk, thresholds
-from meshd.inference import marks
+from meshd.chain.prefix_cache import disk, thresholds
+from meshd.chain.replication.settings import CopySettings
+from meshd.inference import breakpoints
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.vocabulary import MB, Endpoint, LayerRange
-from tests.chain.copies.faults import DiskFaults
+from tests.chain.replication.faults import DiskFaults
 from tests.fakes.rehearsal import evict
 from tests.sim.whole.asking import administer
 from tests.sim.whole.net import Net, Weather
@@ -98,7 +98,7 @@ def run(seed: int, plan: Plan, scenario: type[Script] | None = None) -> Result:
         mock.patch.multiple(
             thresholds, SAVE_TOKENS=32, APPEND_TOKENS=16, LOCATE_TOKENS=64, SHARE_S=0.0
         ),  # and so are prompts
-        mock.patch.object(marks, "MIN_BREAKPOINT_POSITION", marks.BREAKPOINT_ALIGNMENT),
+        mock.patch.object(breakpoints, "MIN_BREAKPOINT_POSITION", breakpoints.BREAKPOINT_ALIGNMENT),
         mock.patch.object(thresholds, "MIN_BREAKPOINT_TOKENS", 0),  # every common beginning gets a mark
         mock.patch("meshd.gossip.addresses.advertised", advertised),
         mock.patch.object(disk, "_MIN_FREE_DISK_BYTES", 0),

@@ -25,7 +25,7 @@ from meshd.inference.llama_engine.ggml import COMPUTE, F16, INPUT, Array, CpuBac
 from meshd.inference.llama_engine.graph.nodes import cache_buffers
 from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
 from meshd.inference.llama_engine.kernels import operators
-from meshd.inference.llama_engine.kv.pool import PASS_ROWS
+from meshd.inference.llama_engine.kv.cell_pool import PASS_ROWS
 from meshd.inference.llama_engine.kv.value_types import KV_BY_NAME
 from meshd.inference.llama_engine.library import Context, Model
 from meshd.inference.llama_engine.weights.slices import GgufSlice, whole_outline

@@ -30,7 +30,7 @@ from typing import Final
 
 from meshd.inference.llama_engine.devices import gpu_named
 from meshd.inference.llama_engine.gpu.split import GpuSplit, SliceSizes
-from meshd.inference.llama_engine.kv.pool import INITIAL_CELLS, KV_CELL_GRANULARITY, PASS_ROWS, UNLIMITED_CELLS
+from meshd.inference.llama_engine.kv.cell_pool import INITIAL_CELLS, KV_CELL_GRANULARITY, PASS_ROWS, UNLIMITED_CELLS
 from meshd.models.sizes.offload import (
     GPU_PASS_ROWS,
     OOM_BACKOFF_FACTOR,

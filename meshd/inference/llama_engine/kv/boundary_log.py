@@ -26,7 +26,7 @@ from weakref import WeakValueDictionary
 
 import numpy as np
 
-from meshd.inference.marks import TURN_BREAKPOINT_TOLERANCE, turn_breakpoint
+from meshd.inference.breakpoints import TURN_BREAKPOINT_TOLERANCE, turn_breakpoint
 from meshd.inference.worker.stage import Array
 from meshd.vocabulary import MB
 

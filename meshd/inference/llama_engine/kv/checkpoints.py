@@ -13,7 +13,7 @@ the gaps grow with the distance from the end. Those near the end of the latest p
 turn diverges there if the chat template omits the model's reasoning. When sequences run short, a running session takes
 them from the oldest other sessions.
 
-Checkpoints at cache breakpoints (`inference/marks.py`) are never thinned. When sequences run short, a session first
+Checkpoints at cache breakpoints (`inference/breakpoints.py`) are never thinned. When sequences run short, a session first
 drops the breakpoints that closely follow another.
 
 If updates cannot be deferred (`updates.py`), as on a GPU, a pass with draft tokens also gets a checkpoint, which is
@@ -38,8 +38,8 @@ from typing import Final, Protocol
 import numpy as np
 
 from meshd.errors import Busy
-from meshd.inference.llama_engine.kv.pool import PASS_ROWS
-from meshd.inference.marks import GENERATION_PROMPT_TOKENS, MAX_BREAKPOINTS
+from meshd.inference.breakpoints import GENERATION_PROMPT_TOKENS, MAX_BREAKPOINTS
+from meshd.inference.llama_engine.kv.cell_pool import PASS_ROWS
 from meshd.inference.worker.stage import Array
 
 # A session keeps at most this many checkpoints, not counting those for draft tokens and cache breakpoints.

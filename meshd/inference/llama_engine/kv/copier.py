@@ -1,4 +1,4 @@
-"""Exports and imports session state for KV replication (`worker/kv/copies.py`).
+"""Exports and imports session state for KV replication (`worker/kv/replication.py`).
 
 Each position is stored as its keys followed by its values, in the stage's `KvType`. Boundary log rows and recurrent
 states are float32.

@@ -18,8 +18,8 @@ from typing import ClassVar, Protocol
 
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
+from meshd.inference.llama_engine.kv.cell_pool import CellPool
 from meshd.inference.llama_engine.kv.paged_pool import PagedPool
-from meshd.inference.llama_engine.kv.pool import Pool
 from meshd.inference.worker.copying_stage import Bytes, StateRows
 from meshd.vocabulary import LayerRange
 
@@ -31,7 +31,7 @@ class SegmentKv(Protocol):
     """
 
     skips_layers: ClassVar[bool]  # If true, a pass may skip the layers outside its range.
-    pool: PagedPool | Pool
+    pool: PagedPool | CellPool
 
     @property
     def deferred_bytes(self) -> int:

@@ -13,10 +13,10 @@ from typing import Protocol, cast
 
 from meshd.errors import Busy
 from meshd.inference.llama_engine.kv.boundary_log import LogStore
+from meshd.inference.llama_engine.kv.cell_pool import DROPPED_SEQUENCE, KV_CELL_GRANULARITY, PASS_ROWS, CellPool
 from meshd.inference.llama_engine.kv.checkpoints import Sequences
 from meshd.inference.llama_engine.kv.paged_pool import PagedPool
 from meshd.inference.llama_engine.kv.parking_pool import ParkingPool
-from meshd.inference.llama_engine.kv.pool import DROPPED_SEQUENCE, KV_CELL_GRANULARITY, PASS_ROWS, Pool
 from meshd.inference.llama_engine.kv.sequence_tables import WindowTables
 from meshd.inference.llama_engine.segment import Segments
 from meshd.inference.llama_engine.stage_plan import StagePlan
@@ -198,7 +198,7 @@ class CellMemory(KvMemory):
 
     @property
     def reserved_bytes(self) -> int:
-        def reserved_by(pool: Pool) -> int:
+        def reserved_by(pool: CellPool) -> int:
             pool_bytes = min(pool.cells, self._most_cells) * self.kv_bytes // self._most_cells
             return max(pool_bytes, self.kv_bytes - self._ram_bytes) - sum(map(self.charge_for, pool.cached_lengths))
 

@@ -25,7 +25,7 @@ from meshd.inference.llama_engine.graph.cache_access import (
 from meshd.inference.llama_engine.graph.cell_lists import MASK
 from meshd.inference.llama_engine.graph.paged_attention import PagedAttention, SequenceRows
 from meshd.inference.llama_engine.graph.passes import Pass
-from meshd.inference.llama_engine.kv.pool import KV_CELL_GRANULARITY
+from meshd.inference.llama_engine.kv.cell_pool import KV_CELL_GRANULARITY
 from meshd.inference.llama_engine.kv.sequence_tables import SequenceTables, WindowTables
 from meshd.inference.llama_engine.library import Context
 from meshd.inference.worker.copying_stage import Bytes, StateRows
@@ -53,7 +53,7 @@ class PagedShape:
 
 
 class PagedPool:
-    """Holds the KV cache of a llama.cpp context in blocks. `Pool` documents the methods that both have.
+    """Holds the KV cache of a llama.cpp context in blocks. `CellPool` documents the methods that both have.
 
     ``new_context`` creates a context with a given number of cells. Raises UnsupportedAccess if its graph cannot use
     blocks.

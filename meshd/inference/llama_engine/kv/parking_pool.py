@@ -23,8 +23,8 @@ from meshd.inference.llama_engine.conformance.assumptions import Feature
 from meshd.inference.llama_engine.conformance.verdict import supports
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.graph.passes import Pass
+from meshd.inference.llama_engine.kv.cell_pool import DROPPED_SEQUENCE, KV_CELL_GRANULARITY, CellPool, PoolShape
 from meshd.inference.llama_engine.kv.inferred_format import RangeFormat
-from meshd.inference.llama_engine.kv.pool import DROPPED_SEQUENCE, KV_CELL_GRANULARITY, Pool, PoolShape
 from meshd.inference.llama_engine.kv.sequence_tables import SequenceTables
 from meshd.inference.llama_engine.kv.state_format import SequenceFormat
 from meshd.inference.llama_engine.kv.transfer_buffer import buffered, fits_in_ram
@@ -51,7 +51,7 @@ def chats_to_park(lengths: Mapping[int, int], running_tokens: int) -> list[int]:
     return parked
 
 
-class ParkingPool(Pool):
+class ParkingPool(CellPool):
     """A pool whose sequences move between cells and blocks. `PagedPool` documents the methods for KV replication.
 
     ``layers`` maps llama.cpp's block numbers to the model's layers. ``layout`` returns the format of a serialised

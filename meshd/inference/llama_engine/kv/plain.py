@@ -21,11 +21,11 @@ from meshd.inference.llama_engine.graph.nodes import block_of
 from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
 from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.graph.top_k import StableTopK
+from meshd.inference.llama_engine.kv.cell_pool import PASS_ROWS, CellPool, PoolShape
 from meshd.inference.llama_engine.kv.inferred_format import RangeFormat
 from meshd.inference.llama_engine.kv.interface import SegmentKv
 from meshd.inference.llama_engine.kv.paged_pool import PagedPool, PagedShape
 from meshd.inference.llama_engine.kv.parking_pool import ParkingPool, StateLayout
-from meshd.inference.llama_engine.kv.pool import PASS_ROWS, Pool, PoolShape
 from meshd.inference.llama_engine.kv.state_fields import SAMPLE_POSITIONS, StateSample, infer_fields, require
 from meshd.inference.llama_engine.kv.state_format import SAMPLE_POSITION, SequenceFormat
 from meshd.inference.llama_engine.library import Context
@@ -137,7 +137,7 @@ class PlainKv(SegmentKv):
 
     # --- Hooks that subclasses override ---
 
-    def _new_pool(self) -> PagedPool | Pool:
+    def _new_pool(self) -> PagedPool | CellPool:
         settings = self._settings
         return self._paged_pool() or ParkingPool(
             self._new_context,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import pairwise
 
-from meshd.inference.marks import Marks, marks_up_to, with_marks
+from meshd.inference.breakpoints import Marks, marks_up_to, with_marks
 from meshd.inference.worker.copying_stage import StateRows
 from meshd.inference.worker.kv.block_pool import Block, BlockPool
 from meshd.inference.worker.kv.block_table import BlockTable, StoredPlanes, indices_of

@@ -1,4 +1,4 @@
-"""Converts between llama.cpp's serialised sequence state and the KV replication format (`copy_store`).
+"""Converts between llama.cpp's serialised sequence state and the KV replication format (`replication_store`).
 
 In the replication format, a *plane* is one layer's keys and values, and a *snapshot* is its recurrent state.
 

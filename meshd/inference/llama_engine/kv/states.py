@@ -18,6 +18,7 @@ from typing import Self
 from meshd.errors import Busy, NeedRows
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.kv.boundary_log import BoundaryLog
+from meshd.inference.llama_engine.kv.cell_pool import PASS_ROWS
 from meshd.inference.llama_engine.kv.checkpoints import (
     DECODE_CHECKPOINT_SPACING,
     DraftInputs,
@@ -28,7 +29,6 @@ from meshd.inference.llama_engine.kv.checkpoints import (
 )
 from meshd.inference.llama_engine.kv.deferring import DeferringKv
 from meshd.inference.llama_engine.kv.memory import KvMemory, WindowMemory
-from meshd.inference.llama_engine.kv.pool import PASS_ROWS
 from meshd.inference.worker.stage import Item
 from meshd.vocabulary import LayerRange
 

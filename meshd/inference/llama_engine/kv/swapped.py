@@ -18,8 +18,8 @@ from meshd.inference.llama_engine.graph.matmul import MAX_DECODE_ROWS
 from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
 from meshd.inference.llama_engine.graph.program import Program
 from meshd.inference.llama_engine.graph.rules import NodeRule
+from meshd.inference.llama_engine.kv.cell_pool import PASS_ROWS, CellPool
 from meshd.inference.llama_engine.kv.inferred_format import WholeFormat, ids_in_planes, ids_to_planes
-from meshd.inference.llama_engine.kv.pool import PASS_ROWS, Pool
 from meshd.inference.llama_engine.kv.recurrent import RecurrentKv
 from meshd.inference.llama_engine.kv.session_context import ONLY_SEQUENCE
 from meshd.inference.llama_engine.kv.state_fields import SAMPLE_IDS, SAMPLE_POSITIONS, StateSample, infer_fields
@@ -118,7 +118,7 @@ class SwappedKv(RecurrentKv):
         metadata = self._settings.metadata
         return int(metadata.get(f"{metadata['general.architecture']}.{WINDOW_KEY}", 0))
 
-    def _new_pool(self) -> Pool:
+    def _new_pool(self) -> CellPool:
         settings = self._settings
         shape = replace(self._pool_shape(), attention_span=self._window)
         return SwappingPool(self._new_context, shape, settings.most_cells, settings.folder)

@@ -18,8 +18,8 @@ from typing import Final
 
 from meshd.errors import Busy
 from meshd.inference.llama_engine.ggml import Array
+from meshd.inference.llama_engine.kv.cell_pool import KV_CELL_GRANULARITY, CellPool, PoolShape
 from meshd.inference.llama_engine.kv.inferred_format import WantedRows, WholeFormat
-from meshd.inference.llama_engine.kv.pool import KV_CELL_GRANULARITY, Pool, PoolShape
 from meshd.inference.llama_engine.kv.session_context import ONLY_SEQUENCE, SessionContext
 from meshd.inference.llama_engine.library import Context
 
@@ -31,7 +31,7 @@ _HEADROOM_DIVISOR: Final = 16
 _log = logging.getLogger(__name__)
 
 
-class SwappingPool(Pool):
+class SwappingPool(CellPool):
     """A pool whose contexts hold one session each.
 
     As with a `RecurrentState`, sessions can roll back only to checkpoints. The main context is sized for the longest

@@ -21,7 +21,7 @@ from meshd.inference.llama_engine.graph.matmul import Matrix, matrix_of
 from meshd.inference.llama_engine.graph.passes import Pass
 from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.kernels.coverage import KernelCoverage
-from meshd.inference.llama_engine.kv.pool import INITIAL_CELLS, PASS_ROWS, UNLIMITED_CELLS
+from meshd.inference.llama_engine.kv.cell_pool import INITIAL_CELLS, PASS_ROWS, UNLIMITED_CELLS
 from meshd.inference.llama_engine.library import Context, Model
 
 

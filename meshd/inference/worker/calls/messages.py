@@ -11,8 +11,8 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
+from meshd.inference.breakpoints import Marks
 from meshd.inference.engine import BePartner, Borrow, Computed, SessionName
-from meshd.inference.marks import Marks
 from meshd.links.codec import MAX_POSITION, Amount, Packed, Payload, Position, Size
 from meshd.models.sizes.offload import DeviceShare, GpuLimit
 from meshd.planning.node_memory import NO_RESERVE, CopyReserve

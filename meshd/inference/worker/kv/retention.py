@@ -6,7 +6,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from itertools import pairwise
 
-from meshd.inference.marks import MAX_PREFILL_SNAPSHOT_GAP, TURN_BREAKPOINT_TOLERANCE, turn_breakpoint
+from meshd.inference.breakpoints import MAX_PREFILL_SNAPSHOT_GAP, TURN_BREAKPOINT_TOLERANCE, turn_breakpoint
 
 
 @dataclass(frozen=True, slots=True)

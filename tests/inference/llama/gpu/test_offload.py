@@ -16,7 +16,7 @@ from meshd.inference.worker.stage import Item
 from meshd.models.sizes.offload import GpuLimit
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange
-from tests.chain.copies.workers import Worker, chat
+from tests.chain.replication.workers import Worker, chat
 from tests.fakes import gpu
 from tests.fakes.gpu import Counts, StandIn
 from tests.models import tiny_gguf as tiny

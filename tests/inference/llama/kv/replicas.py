@@ -9,8 +9,8 @@ import numpy as np
 
 from meshd.inference.engine import BeginCopy, Export, ExportSnapshot, StorePiece
 from meshd.inference.llama_engine.stage import LlamaStage
-from meshd.inference.worker.kv.copy_store import CopyStore
 from meshd.inference.worker.kv.ledger import KvLedger
+from meshd.inference.worker.kv.replication_store import ReplicationStore
 from meshd.inference.worker.stage import Item
 from meshd.models.formats.manifest import read_facts, read_manifest
 from meshd.models.gguf.architectures import stride_of
@@ -28,7 +28,7 @@ class Route:
     def __init__(self, stages, ranges=None):
         ranges = ranges or [stage.layers for stage in stages]
         self.hops = [
-            (stage, stage.state(layers), CopyStore(stage.layout, stage, KvLedger(256 * MB), stage.blocks))
+            (stage, stage.state(layers), ReplicationStore(stage.layout, stage, KvLedger(256 * MB), stage.blocks))
             for stage, layers in zip(stages, ranges, strict=True)
         ]
 

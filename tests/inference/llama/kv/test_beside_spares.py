@@ -13,7 +13,7 @@ from meshd.inference.worker.kv.ledger import LIVE_CHATS, Use
 from meshd.inference.worker.state import most_tokens
 from meshd.planning.node_memory import KvUse, divide_kv
 from meshd.vocabulary import MB, LayerRange
-from tests.chain.copies.workers import Worker
+from tests.chain.replication.workers import Worker
 from tests.inference.llama.kv.cells import in_cells
 from tests.models.tiny_gguf import stored, tiny_gguf
 

@@ -22,7 +22,7 @@ from meshd.models.formats.manifest import read_manifest
 from meshd.models.sizes.kv_budget import kv_bytes_for, tokens_held
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange
-from tests.chain.copies.workers import IDS, Worker, chat
+from tests.chain.replication.workers import IDS, Worker, chat
 from tests.inference.llama.kv.cells import in_cells
 from tests.models.library_ggufs import library_ggufs
 from tests.models.real_shapes import write_resized

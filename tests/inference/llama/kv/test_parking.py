@@ -20,7 +20,7 @@ from meshd.models.formats.manifest import read_manifest
 from meshd.models.sizes.kv_budget import kv_bytes_for
 from meshd.system import device
 from meshd.vocabulary import MB
-from tests.chain.copies.workers import IDS, Worker, chat
+from tests.chain.replication.workers import IDS, Worker, chat
 from tests.inference.llama.kv.cells import in_cells
 from tests.models.chat_families import write_family
 from tests.models.tiny_gguf import stored, tiny_gguf

@@ -21,7 +21,7 @@ from meshd.models.formats.manifest import read_facts, read_manifest
 from meshd.models.formats.spec import with_session_memory
 from meshd.models.sizes.kv_budget import REWIND_TOKENS, kv_bytes_for, tokens_held
 from meshd.vocabulary import MB, LayerRange
-from tests.chain.copies.workers import IDS, Worker
+from tests.chain.replication.workers import IDS, Worker
 from tests.inference.llama.kv.cells import in_cells
 from tests.models.tiny_gguf import stored, tiny_gguf
 

@@ -11,7 +11,7 @@ from msgspec import Struct
 from meshd.inference.llama_engine.ggml import F16, CpuBackend, GgmlTensor, operator
 from meshd.inference.llama_engine.kernels.operators import PRODUCT, kernel_for
 from meshd.inference.llama_engine.kernels.packed import PACKED_TYPES
-from meshd.inference.llama_engine.kv.pool import KV_CELL_GRANULARITY, PASS_ROWS
+from meshd.inference.llama_engine.kv.cell_pool import KV_CELL_GRANULARITY, PASS_ROWS
 from meshd.inference.llama_engine.library import Context, Model
 from meshd.inference.llama_engine.weights.from_disk.products import is_piecewise_matmul, is_unused_lookup, weights_in
 from meshd.inference.llama_engine.weights.slices import GgufSlice

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from meshd.inference.llama_engine.graph.passes import Pass
 from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.kernels.coverage import KernelCoverage
-from meshd.inference.llama_engine.kv.pool import KV_CELL_GRANULARITY
+from meshd.inference.llama_engine.kv.cell_pool import KV_CELL_GRANULARITY
 from meshd.inference.llama_engine.library import Context, Model
 from meshd.inference.llama_engine.weights.from_disk.products import DiskMatmuls
 from meshd.inference.llama_engine.weights.interface import SegmentWeights

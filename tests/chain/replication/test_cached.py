@@ -1,0 +1,131 @@
+"""A cached prompt is protected like one that was just read: deaths early in a second turn, in virtual time."""
+
+from dataclasses import replace
+
+import pytest
+import trio
+
+from meshd.errors import Busy
+from tests.chain.replication.rooms import BACK, FRONT, computed, room_of, virtual
+from tests.chain.turns import pinned, said, turn
+
+LONG, SHORT = "Tell me more. " * 140, "Tell me more. " * 6
+IDLE_S = 10
+MOST_REPLAYED = 64
+
+
+async def first_turn(room, question=LONG, **more):
+    history, _ = await said(room, replace(turn((), question, pinned=pinned(1, 2)), max_tokens=4, **more))
+    return history
+
+
+async def replayed(room, history, victim=2, route=(1, 2), **more):
+    """The tokens that a death at the fourth token of the next turn costs, if nothing is copied of that turn."""
+    await trio.sleep(IDLE_S)
+
+    async def never(*_):
+        await trio.sleep_forever()
+
+    room.nodes[victim].copies.sender._advance = never
+    request = replace(turn(history, pinned=pinned(*route)), **more)
+    _, report = await said(room, request, on_token=room.at(4, room.kill, victim))
+    assert report.cached_tokens > len(history) - 64
+    return sum(each.replayed_tokens for each in report.recoveries)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recurrent", [False, True])
+@pytest.mark.parametrize(("question", "victim"), [(LONG, 1), (LONG, 2), (SHORT, 2)], ids=["first", "last", "short"])
+@virtual
+async def test_a_takeover_uses_the_copy_of_the_turn_before(question, victim, recurrent):
+    async with room_of(FRONT, BACK, FRONT, BACK, recurrent=recurrent) as room:
+        assert 0 < await replayed(room, await first_turn(room, question), victim) <= MOST_REPLAYED
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_takeover_uses_its_own_prefix_cache():
+    async with room_of(FRONT, BACK, BACK) as room:
+        assert 0 < await replayed(room, await first_turn(room), victim=3, route=(1, 3)) <= MOST_REPLAYED
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_chat_keeps_its_standby():
+    async with room_of(FRONT, *[BACK] * 5) as room:
+        history = await first_turn(room, SHORT)
+        for _ in range(4):
+            history, _ = await said(room, turn(history, pinned=pinned(1, 2)))
+        assert sum(node.copies.counters["copy_received_bytes"] > 0 for node in room.nodes.values()) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recurrent", [False, True])
+@pytest.mark.parametrize("restarts", [False, True])
+@virtual
+async def test_a_standby_that_comes_between_two_turns_gets_the_conversation(restarts, recurrent):
+    async with room_of(FRONT, BACK, *[BACK] * restarts, recurrent=recurrent) as room:
+        history = await first_turn(room)
+        await trio.sleep(60)
+        if restarts:
+            room.kill(3)
+        await room.add(3, BACK, epoch=2)
+        assert 0 < await replayed(room, history) <= MOST_REPLAYED
+
+
+@virtual
+async def test_a_prompt_that_is_no_chat_is_copied_to_its_end():
+    async with room_of(FRONT, BACK, BACK, mbit=0.4) as room:
+        history = await first_turn(room, LONG[:-30], answers=None)
+        assert 0 < await replayed(room, history, answers=None) <= MOST_REPLAYED
+
+
+@virtual
+async def test_a_standby_without_room_is_tried_only_a_few_times():
+    async with room_of(FRONT, BACK, BACK) as room:
+        asked = []
+
+        async def refuse(ask):
+            asked.append(ask)
+            raise Busy("no memory for a replicated KV cache")
+
+        room.nodes[3].engine.begin_copy = refuse
+        await first_turn(room, SHORT)
+        asked.clear()
+        await trio.sleep(300)
+        assert len(asked) == 3
+
+
+@virtual
+async def test_the_copy_of_a_cached_conversation_gives_way_to_its_next_turn():
+    async with room_of(FRONT, mbit=0.05) as room:
+        await room.add(2, BACK, kv_bytes=(len(LONG) + 300) * 64 * len(BACK))
+        await room.add(3, BACK)
+        history = await first_turn(room)
+        await trio.sleep(IDLE_S)
+        assert room.nodes[2].engine.health().sessions == 1
+        _, report = await said(room, turn(history, pinned=pinned(1, 2)))
+        assert (report.cached_tokens, report.recoveries) == (len(history) - 1, ())
+
+
+@virtual
+async def test_a_takeover_takes_nothing_of_another_key():
+    async with room_of(FRONT, BACK) as room:
+        history = await first_turn(room, SHORT)
+        room.nodes[2].copies.sender._cached.clear()
+        await room.add(3, BACK)
+        await said(room, turn(history, pinned=pinned(1, 3), tenant="other"))
+        assert await replayed(room, history) > len(history)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("victim", [1, 2])
+@virtual
+async def test_a_death_that_only_the_next_turn_finds_costs_no_reading(victim):
+    async with room_of(FRONT, BACK, FRONT, BACK) as room:
+        history = await first_turn(room)
+        await trio.sleep(IDLE_S)
+        room.kill(victim)
+        rows = computed(room)
+        await said(room, turn(history, pinned=pinned(1, 2)))
+        assert max(rows) <= MOST_REPLAYED
