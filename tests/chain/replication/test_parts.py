@@ -119,7 +119,7 @@ def test_a_spare_does_not_double_a_running_copy_without_room_even_for_a_moment(
         StorePiece("old", LAYERS, 0, sealed(["m", "old", [0, 2], [0, 100, [bytes(1600)] * 2, b"", []]]))
     )
     next_turn = BeginCopy("new", LAYERS, 0, "old", 100)
-    monkeypatch.delattr("meshd.inference.worker.kv.replicated_cache.Copy.inherit")
+    monkeypatch.delattr("meshd.inference.worker.kv.replicated_cache.ReplicatedCache.inherit")
     with pytest.raises(Busy):
         store.begin(next_turn)
     monkeypatch.undo()

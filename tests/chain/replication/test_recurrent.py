@@ -11,7 +11,7 @@ from meshd.errors import Busy
 from meshd.inference.hash_engine import reference
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.worker.kv.block_table import BlockStore
-from meshd.inference.worker.kv.replicated_cache import Copy, ReplicatedLayer
+from meshd.inference.worker.kv.replicated_cache import ReplicatedCache, ReplicatedLayer
 from meshd.vocabulary import MB, LayerRange
 from tests.chain.replication.rooms import BACK, ENTRY, FRONT, SECOND_TURN, WHOLE, computed, over, struck, virtual
 from tests.chain.room import LAYERS, open_room, spec
@@ -131,7 +131,7 @@ def test_an_answers_first_snapshot_leaves_time_for_its_way():
 def test_a_snapshot_that_has_given_way_is_not_restored_as_zeros():
     layers = LayerRange(0, 1)
     snapshots = dict.fromkeys((512, 768, 960), b"state")
-    copy = Copy(BlockStore({}), {0: ReplicatedLayer(0, 960, snapshots=snapshots)}, recurrent={0}, marks=(512,))
+    copy = ReplicatedCache(BlockStore({}), {0: ReplicatedLayer(0, 960, snapshots=snapshots)}, recurrent={0}, marks=(512,))
     assert copy.reach(layers, 0, 600) == 512
     copy.drop_marks()
     with pytest.raises(Busy):

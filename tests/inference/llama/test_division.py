@@ -51,7 +51,7 @@ def test_all_streams_travel_and_so_does_the_id(source, model):
 
 def test_no_bit_changes_when_sessions_take_turns_guess_wrongly_and_outgrow_the_ring_and_the_pool(model):
     layers = model.spec.whole
-    ids, others = texts_of(420)
+    ids, others = texts_of(530)
     prompt = 200
     kernels = choose_kernels("auto", gpu="").kernels
     with closing(LlamaStage(model.path, layers, threads=1, kv_bytes=MB, kernels=kernels)) as stage:

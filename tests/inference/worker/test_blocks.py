@@ -14,7 +14,7 @@ from meshd.inference.worker.copying_stage import StateRows
 from meshd.inference.worker.kv.block_pool import BLOCK_TOKENS, BlockPool, Heads
 from meshd.inference.worker.kv.block_table import BlockStore, BlockTable
 from meshd.inference.worker.kv.positions import PositionSet
-from meshd.inference.worker.kv.replicated_cache import Copy, ReplicatedLayer
+from meshd.inference.worker.kv.replicated_cache import ReplicatedCache, ReplicatedLayer
 from meshd.vocabulary import LayerRange
 
 # These are keys and values of different sizes, as in MiMo, and a latent cache with one head.
@@ -132,7 +132,7 @@ def test_a_block_that_cannot_be_committed_is_not_leaked(monkeypatch):
 
 def test_a_replicated_cache_outlasts_the_restart_of_a_sleeping_worker():
     layers = LayerRange(0, 3)
-    copy = Copy(BlockStore.of(SHAPES, frozenset({2})), {0: ReplicatedLayer(0, 0), 1: ReplicatedLayer(0, 0)})
+    copy = ReplicatedCache(BlockStore.of(SHAPES, frozenset({2})), {0: ReplicatedLayer(0, 0), 1: ReplicatedLayer(0, 0)})
     copy.layers[2] = ReplicatedLayer(0, 0, span=16)
     planes = [memoryview(Random(layer).randbytes(700 * copy.store.pools[layer].widths[layer])) for layer in range(3)]
     copy.append(layers, StateRows(0, 700, planes))
