@@ -95,6 +95,7 @@ class Rerouter:
         self._refused_for_s = 0.0
         # This is True if a hop has reported since the last retry that it is only temporarily full.
         self._passing = False
+        self._was_too_long = False  # This is True if no route has had the memory for the pending token.
 
     # --- evidence -----------------------------------------------------------------------------------------------------
 
@@ -163,6 +164,7 @@ class Rerouter:
         self._replacements.next_token()
         self._refused_for_s = 0.0
         self._resent = False
+        self._was_too_long = False
         self._refused.clear()
 
     # --- routes -------------------------------------------------------------------------------------------------------
@@ -223,7 +225,7 @@ class Rerouter:
         elif self._expects(missing, now):
             self.stuck = BlockedFailover(bad, reason, now, now + RETRY_S, pending=False)
         else:
-            return StageUnavailable(list(missing))
+            return self._unavailable(route, bad, missing, now, pending=False)
         return None
 
     def retry(self, stuck: BlockedFailover, route: Route, now: float) -> Rerouted | MeshdError | None:
@@ -262,6 +264,7 @@ class Rerouter:
         """Handle a failover in which all replicas are full, by resending the step shortly so that a hop queues it."""
         steps = self._steps
         shortage = None if self._passing else self._shortage(steps.reserved)
+        self._was_too_long |= shortage is not None
         if self._passing or (shortage and shortage.is_passing and now + SLOT_WAIT_S < self._stalled_at):
             self._refused_for_s = 0.0
         until = now + SLOT_WAIT_S - self._refused_for_s
@@ -279,10 +282,12 @@ class Rerouter:
     def _unavailable(
         self, route: Route, bad: frozenset[NodeId], missing: tuple[LayerRange, ...], now: float, *, pending: bool
     ) -> MeshdError:
-        if not self._replacements.full(route, bad, now):
-            return StageUnavailable(list(missing), pending=pending)
-        if shortage := self._shortage(self._steps.reserved):
+        is_full = self._replacements.full(route, bad, now)
+        # Survivors that were too small are no longer full while they reload their layers, but the cause is the same.
+        if (is_full or self._was_too_long) and (shortage := self._shortage(self._steps.reserved)):
             return StageUnavailable([LayerRange(0, self._steps.num_layers)], why=shortage.why)
+        if not is_full:
+            return StageUnavailable(list(missing), pending=pending)
         if self._steps.begun:
             return StageUnavailable(list(missing), why="no replica has the capacity to continue this response")
         return Busy(f"no capacity for another session at layers {', '.join(map(str, missing))}")
