@@ -631,11 +631,14 @@ class LlamaStage:
 
     @property
     def blocks(self) -> BlockStore | None:
-        return self.memory.blocks
+        stores = [segment.kv.store for segment in self._segments]
+        pools = {layer: pool for store in stores if store for layer, pool in store.pools.items()}
+        return BlockStore(pools) if all(stores) else None
 
     def use_blocks(self, blocks: BlockStore) -> None:
         self.reclaim()
-        self.memory.use_blocks(blocks)
+        for segment in self._segments:
+            segment.kv.use_store(blocks)
 
     def reclaim(self) -> None:
         self.memory.sequences.tidy()

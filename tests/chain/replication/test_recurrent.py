@@ -131,7 +131,9 @@ def test_an_answers_first_snapshot_leaves_time_for_its_way():
 def test_a_snapshot_that_has_given_way_is_not_restored_as_zeros():
     layers = LayerRange(0, 1)
     snapshots = dict.fromkeys((512, 768, 960), b"state")
-    copy = ReplicatedCache(BlockStore({}), {0: ReplicatedLayer(0, 960, snapshots=snapshots)}, recurrent={0}, marks=(512,))
+    copy = ReplicatedCache(
+        BlockStore({}), {0: ReplicatedLayer(0, 960, snapshots=snapshots)}, recurrent={0}, marks=(512,)
+    )
     assert copy.reach(layers, 0, 600) == 512
     copy.drop_marks()
     with pytest.raises(Busy):

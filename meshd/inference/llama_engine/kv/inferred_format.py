@@ -233,6 +233,8 @@ class WholeFormat(InferredFormat):
         require(keys == self._in_snapshot.keys() - self._in_plane.keys())
         self._partial = _with_windows(partial, keys, window)
         self._vocabulary = vocabulary
+        # No row of a compressed cache covers more than this many tokens.
+        self.largest_ratio = max(field.ratio for field in fields if isinstance(field, SavedTensor))
 
     def check_state(self, data: Array, tokens: int) -> None:
         """Raise EngineFailed unless ``data`` has the size and the cell order of a state of ``tokens`` tokens."""

@@ -21,6 +21,7 @@ from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
 from meshd.inference.llama_engine.kv.cell_pool import CellPool
 from meshd.inference.llama_engine.kv.paged_pool import PagedPool
 from meshd.inference.worker.copying_stage import Bytes, StateRows
+from meshd.inference.worker.kv.block_table import BlockStore
 from meshd.vocabulary import LayerRange
 
 
@@ -36,6 +37,15 @@ class SegmentKv(Protocol):
     @property
     def deferred_bytes(self) -> int:
         """The size in bytes of the deferred recurrent state updates."""
+        ...
+
+    @property
+    def store(self) -> BlockStore | None:
+        """The blocks of this cache's layers, or None if llama.cpp's format for saved state is unknown."""
+        ...
+
+    def use_store(self, store: BlockStore) -> None:
+        """Continue with the blocks that an earlier load has left in ``store``. The cache must be empty."""
         ...
 
     def fit_pass(self, rows: int, outputs: int) -> None:

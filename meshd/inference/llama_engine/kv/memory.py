@@ -16,12 +16,10 @@ from meshd.inference.llama_engine.kv.boundary_log import LogStore
 from meshd.inference.llama_engine.kv.cell_pool import DROPPED_SEQUENCE, KV_CELL_GRANULARITY, PASS_ROWS, CellPool
 from meshd.inference.llama_engine.kv.checkpoints import Sequences
 from meshd.inference.llama_engine.kv.paged_pool import PagedPool
-from meshd.inference.llama_engine.kv.parking_pool import ParkingPool
 from meshd.inference.llama_engine.kv.sequence_tables import WindowTables
 from meshd.inference.llama_engine.segment import Segments
 from meshd.inference.llama_engine.stage_plan import StagePlan
 from meshd.inference.worker.kv.block_pool import BLOCK_TOKENS
-from meshd.inference.worker.kv.block_table import BlockStore
 from meshd.models.sizes.kv_budget import MAX_LOG_BYTES, RESERVED_CELLS, SlidingWindow, TokenCost
 from meshd.vocabulary import LayerRange
 
@@ -100,15 +98,6 @@ class KvMemory(ABC):
 
     @property
     @abstractmethod
-    def blocks(self) -> BlockStore | None:
-        """The store whose blocks a session can adopt, or None."""
-
-    @abstractmethod
-    def use_blocks(self, blocks: BlockStore) -> None:
-        """Make a KV cache that has no sessions continue with another store for the same layers."""
-
-    @property
-    @abstractmethod
     def pool_bytes(self) -> int:
         """The bytes allocated for sessions and cached chats, whether they use them or not."""
 
@@ -180,16 +169,6 @@ class CellMemory(KvMemory):
         return all(pool.shares_prefix(sequence) for pool in self.segments.pools())
 
     @property
-    def blocks(self) -> BlockStore | None:
-        stores = [pool.store if isinstance(pool, ParkingPool) else None for pool in self.segments.pools()]
-        pools = {layer: pool for store in stores if store for layer, pool in store.pools.items()}
-        return BlockStore(pools) if all(stores) else None
-
-    def use_blocks(self, blocks: BlockStore) -> None:
-        for pool in self.segments.pools():
-            cast(ParkingPool, pool).use_store(blocks)
-
-    @property
     def pool_bytes(self) -> int:
         pools = self.segments.pools()
         cells = max(pool.cells for pool in pools)
@@ -256,13 +235,6 @@ class PagedMemory(KvMemory):
     def __init__(self, plan: StagePlan, segments: Segments, pool: PagedPool, cost: TokenCost, kv_bytes: int) -> None:
         super().__init__(plan, segments, cost, kv_bytes)
         self._pool = pool
-
-    @property
-    def blocks(self) -> BlockStore:
-        return self._pool.store
-
-    def use_blocks(self, blocks: BlockStore) -> None:
-        self._pool.use_store(blocks)
 
     def charge_for(self, tokens: int) -> int:
         """Return the bytes of the KV budget that a session of ``tokens`` is charged.

@@ -86,10 +86,8 @@ class ParkingPool(CellPool):
 
     def use_store(self, store: BlockStore) -> None:
         """Continue with the blocks of ``store``, unless it divides the layers differently. Nothing may be parked."""
-        if self.store:
-            pools = {layer: store.pools[layer] for layer in self.store.pools}
-            if all(pool.layers == pools.keys() for pool in pools.values()):
-                self.store = self._use(BlockStore(pools))
+        if self.store and (pool := store.pool_of(self.store.pools)) is not None:
+            self.store = self._use(BlockStore(dict.fromkeys(pool.layers, pool)))
 
     def _use(self, store: BlockStore) -> BlockStore:
         self._parked = next(map(SequenceTables, store.pools.values()), None)

@@ -32,6 +32,7 @@ from meshd.inference.llama_engine.library import Context
 from meshd.inference.llama_engine.settings import SegmentSettings
 from meshd.inference.llama_engine.weights.interface import SegmentWeights
 from meshd.inference.worker.copying_stage import Bytes, StateRows
+from meshd.inference.worker.kv.block_table import BlockStore
 from meshd.models.gguf.architectures import (
     attention_layers,
     attention_span,
@@ -184,6 +185,13 @@ class PlainKv(SegmentKv):
 
     # --- KV replication ---
 
+    @property
+    def store(self) -> BlockStore | None:
+        return self._in_blocks.store
+
+    def use_store(self, store: BlockStore) -> None:
+        self._in_blocks.use_store(store)
+
     def sizes(self, block: int) -> tuple[int, int]:
         return self._format.widths.get(block, 0), self._format.snapshot_bytes.get(block, 0)
 
@@ -201,7 +209,7 @@ class PlainKv(SegmentKv):
 
     @property
     def _in_blocks(self) -> PagedPool | ParkingPool:
-        """The pool that `_new_pool` has returned. A subclass with another pool overrides `read` and `write`."""
+        """The pool that `_new_pool` has returned. A subclass with another pool overrides the methods that use it."""
         return cast(PagedPool | ParkingPool, self.pool)
 
     @cached_property

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import Final
 
 import numpy as np
 
+from meshd.errors import Busy, EngineFailed
+from meshd.inference.llama_engine.conformance.assumptions import Feature
+from meshd.inference.llama_engine.conformance.verdict import supports
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
 from meshd.inference.llama_engine.graph.cell_lists import CellLists, can_take_list
@@ -19,7 +22,8 @@ from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
 from meshd.inference.llama_engine.graph.program import Program
 from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.kv.cell_pool import PASS_ROWS, CellPool
-from meshd.inference.llama_engine.kv.inferred_format import WholeFormat, ids_in_planes, ids_to_planes
+from meshd.inference.llama_engine.kv.inferred_format import WholeFormat, ids_to_planes
+from meshd.inference.llama_engine.kv.parked_sessions import CHUNK_TOKENS, ParkedSession, ParkedSessions
 from meshd.inference.llama_engine.kv.recurrent import RecurrentKv
 from meshd.inference.llama_engine.kv.session_context import ONLY_SEQUENCE
 from meshd.inference.llama_engine.kv.state_fields import SAMPLE_IDS, SAMPLE_POSITIONS, StateSample, infer_fields
@@ -28,11 +32,10 @@ from meshd.inference.llama_engine.library import Context
 from meshd.inference.llama_engine.settings import SegmentSettings
 from meshd.inference.llama_engine.weights.interface import SegmentWeights
 from meshd.inference.worker.copying_stage import Bytes, StateRows
+from meshd.inference.worker.kv.block_pool import BlockPool, Heads
+from meshd.inference.worker.kv.block_table import BlockStore
 from meshd.models.gguf.architectures import WINDOW_KEY, architecture_of
 from meshd.vocabulary import LayerRange
-
-# When a restore extends a session, its existing tokens move to the new state in chunks of this many, to bound memory.
-_MOVE_TOKENS: Final = 1024
 
 
 class SwappedKv(RecurrentKv):
@@ -46,8 +49,6 @@ class SwappedKv(RecurrentKv):
 
     def __init__(self, blocks: SegmentBlocks, weights: SegmentWeights, settings: SegmentSettings) -> None:
         super().__init__(blocks, weights, settings)
-        # A restore assembles its sequence's state here, because llama.cpp can only load it whole.
-        self._incoming: dict[int, Array] = {}
         self._ids: dict[int, array[int]] = {}  # Each sequence's token ids are kept for export. Unknown ones are 0.
         backend = settings.backend
         self._lockstep = Lockstep(backend) if backend and settings.kernels and not settings.disk else None
@@ -55,6 +56,10 @@ class SwappedKv(RecurrentKv):
     def run(self, what: Pass, part: GraphPart, rows: Array, wanted: list[bool]) -> Array:
         if self._lockstep and len(set(what.sequences)) > 1:
             return self._run_batch(self._lockstep, what, part, rows, wanted)
+        if len(rows) > MAX_DECODE_ROWS and not what.dry:  # A prefill stalls the other sessions anyway.
+            for chat in self._settings.cached()[1:]:
+                if not self.pool.parked_as(chat) and self.store:
+                    self._park(chat)
         sequence = what.sequences[0]
         is_concurrent = self._lockstep and len(rows) <= MAX_DECODE_ROWS and self.pool.is_contended(sequence)
         if is_concurrent and self.pool.provide_decode_context(sequence, len(rows), self._new_decode_context):
@@ -104,7 +109,6 @@ class SwappedKv(RecurrentKv):
         self._note_ids(sequence, 0, self._ids.get(source, ()))
 
     def forget(self, sequence: int, start: int = 0) -> None:
-        self._incoming.pop(sequence, None)  # A failed restore ends with this call.
         self._note_ids(sequence, start, ())
         super().forget(sequence, start)
 
@@ -139,6 +143,8 @@ class SwappedKv(RecurrentKv):
         return self._whole_format.widths[block], self._whole_format.snapshot_bytes[block]
 
     def read(self, sequence: int, start: int, end: int) -> dict[int, Bytes]:
+        if self.pool.parked_as(sequence):
+            return self._parked.read(sequence, start, end)
         form = self._prepare_export()
         tokens = self.pool.length_of(sequence)
         data = self.pool.read_rows(sequence, form, form.plane_rows(tokens, start, end))
@@ -147,6 +153,7 @@ class SwappedKv(RecurrentKv):
         return {block: plane.ravel().data for block, plane in planes.items()}
 
     def snapshots(self, sequence: int, position: int, holder: int, /) -> dict[int, Bytes]:
+        self.pool.unpark(sequence)
         form = self._prepare_export()
         tokens = self.pool.length_of(sequence)
         checkpoint = self.pool.partial_state(holder)
@@ -154,26 +161,52 @@ class SwappedKv(RecurrentKv):
         return form.snapshots(data, tokens, position, checkpoint)
 
     def write(self, sequence: int, layers: LayerRange, rows: StateRows, end: int) -> None:
-        form = self._whole_format
-        if sequence not in self._incoming:
-            self._incoming[sequence] = self._extended(sequence, rows.start, end)
-        data = self._incoming[sequence]
-        blocks = self._blocks.of(layers).items()
-        planes = {block: rows.planes[index] for block, index in blocks}
-        form.put_planes(data, end, rows.start, rows.start + rows.n, planes)
-        self._note_ids(sequence, rows.start, ids_in_planes(planes.values(), rows.n))
+        if rows.start == self.pool.tokens_of(sequence):  # The first chunk continues the tokens that it already has.
+            self.pool.unpark(sequence)
+            self._park(sequence)
+        self._parked.tables.write(sequence, layers.start, rows)
         if rows.start + rows.n == end:
-            form.put_ids(data, self._ids[sequence])
-            form.put_snapshots(data, end, {block: rows.snapshots[index] for block, index in blocks})
-            self.pool.put(sequence, self._incoming.pop(sequence), end)
+            snapshots = {block: rows.snapshots[index] for block, index in self._blocks.of(layers).items()}
+            state, ids = self._parked.assemble(sequence, ParkedSession(end, snapshots))
+            self.pool.put(sequence, state, end)
+            self._note_ids(sequence, 0, ids)
 
-    def _extended(self, sequence: int, have: int, end: int) -> Array:
-        """Return a state of ``end`` tokens that holds only the planes of the first ``have`` tokens of ``sequence``."""
-        data = self._whole_format.blank(0, end)
-        for start in range(0, have, _MOVE_TOKENS):
-            stop = min(have, start + _MOVE_TOKENS)
-            self._whole_format.put_planes(data, end, start, stop, self.read(sequence, start, stop))
-        return data
+    # --- Parking ---
+
+    @property
+    def store(self) -> BlockStore | None:
+        with suppress(EngineFailed):  # `calibration.py` warns about the unknown format.
+            if supports(Feature.REPLICATION):
+                return BlockStore(dict.fromkeys(self._layers.values(), self._parked.tables.pool))
+        return None
+
+    def use_store(self, store: BlockStore) -> None:
+        if (pool := store.pool_of(self._layers.values())) is not None:
+            self.pool.parked = ParkedSessions(pool, self._layers, self._whole_format)
+
+    @property
+    def _parked(self) -> ParkedSessions:
+        """The sessions in blocks. Raises EngineFailed if llama.cpp's format is unknown."""
+        if self.pool.parked is None:
+            form = self._whole_format
+            shapes = {layer: (Heads(1, form.widths[block]),) for block, layer in self._layers.items()}
+            self.pool.parked = ParkedSessions(BlockPool(shapes), self._layers, form)
+        return self.pool.parked
+
+    def _park(self, sequence: int) -> None:
+        """Move a sequence that is not parked into blocks. Raises Busy."""
+        if not (tokens := self.pool.tokens_of(sequence)):
+            return
+        parked = self._parked
+        try:
+            for start in range(0, tokens, CHUNK_TOKENS):
+                end = min(tokens, start + CHUNK_TOKENS)
+                parked.write(sequence, start, end, self.read(sequence, start, end))
+        except Busy:
+            parked.forget(sequence)
+            raise
+        parked.sessions[sequence] = ParkedSession(tokens, self.snapshots(sequence, tokens, sequence))
+        self.pool.discard_state(sequence)
 
     def _prepare_export(self) -> WholeFormat:
         """Return the state format, after finding the caches' buffers again if a resize has replaced a GPU's context."""

@@ -2,7 +2,8 @@
 
 The main context holds one session at a time. The others are kept as serialised states and swapped in for their passes.
 A swap copies the whole session, so each of several sessions that decode concurrently can get a *decode context*
-instead, which replaces its serialised state and takes about as much memory.
+instead, which replaces its serialised state and takes about as much memory. Cached chats are parked in blocks
+(`parked_sessions.py`).
 
 A checkpoint is llama.cpp's *partial* state, which covers everything that cannot be truncated by position. The module is
 single-threaded.
@@ -20,6 +21,7 @@ from meshd.errors import Busy
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.kv.cell_pool import KV_CELL_GRANULARITY, CellPool, PoolShape
 from meshd.inference.llama_engine.kv.inferred_format import WantedRows, WholeFormat
+from meshd.inference.llama_engine.kv.parked_sessions import ParkedSession, ParkedSessions
 from meshd.inference.llama_engine.kv.session_context import ONLY_SEQUENCE, SessionContext
 from meshd.inference.llama_engine.library import Context
 
@@ -35,7 +37,7 @@ class SwappingPool(CellPool):
     """A pool whose contexts hold one session each.
 
     As with a `RecurrentState`, sessions can roll back only to checkpoints. The main context is sized for the longest
-    session, however many are cached.
+    session that is not in ``parked``.
     """
 
     def __init__(self, new_context: Callable[[int], Context], shape: PoolShape, most_cells: int, folder: Path) -> None:
@@ -46,13 +48,14 @@ class SwappingPool(CellPool):
         self._partial: dict[int, Array] = {}
         self._decoding: dict[int, SessionContext] = {}
         self._swaps = Counter[int]()  # This counts how often each sequence has been swapped in.
+        self.parked: ParkedSessions | None = None
         self._main = self._wrapped(self.context)
         self._present: int | None = None  # The main context holds this sequence.
         self._lacks_memory = False  # If true, a decode context could not be allocated since the last resize.
 
     @property
     def live(self) -> int:
-        return max(self._tokens.values(), default=0)
+        return max((tokens for sequence, tokens in self._tokens.items() if not self.parked_as(sequence)), default=0)
 
     @property
     def cached_lengths(self) -> list[int]:
@@ -65,7 +68,34 @@ class SwappingPool(CellPool):
     def parked_bytes(self) -> int:
         saved = {id(state): self._tokens[sequence] for sequence, state in self._saved.items()}
         cells = sum(saved.values()) + sum(each.context.cells for each in self._decoding.values())
-        return cells * self._shape.cell_bytes
+        blocks = self.parked.tables.blocks if self.parked else ()
+        return cells * self._shape.cell_bytes + sum(block.nbytes for block in blocks)
+
+    def tokens_of(self, sequence: int) -> int:
+        return self._tokens.get(sequence, 0)
+
+    def parked_as(self, sequence: int) -> ParkedSession | None:
+        """Return what a sequence has beside its blocks, or None if it is not parked."""
+        return self.parked.sessions.get(sequence) if self.parked else None
+
+    def discard_state(self, sequence: int) -> None:
+        """Free the serialised state or the context of a sequence that has just been parked."""
+        self._saved.pop(sequence, None)
+        self._unload(sequence)
+
+    def unpark(self, sequence: int) -> None:
+        """Move a sequence from its blocks into the main context, if it is parked. Raises Busy."""
+        if self.parked is None or (session := self.parked_as(sequence)) is None:
+            return
+        self.expect(session.tokens)
+        if session.tokens > self.cells:
+            raise Busy("full: no memory to continue a cached chat")
+        self._saved[sequence], _ = self.parked.assemble(sequence, session)
+        self.parked.forget(sequence)
+        holder = self._loaded(sequence)
+        del self._saved[sequence]
+        if session.checkpoint is not None:
+            holder.roll_back(session.checkpoint, self._tokens[sequence])
 
     def expect(self, rows: int, sequence: int | None = None) -> None:
         needed = rows + (0 if sequence is None else self._tokens.get(sequence, 0))
@@ -92,6 +122,7 @@ class SwappingPool(CellPool):
 
         If the sequence has none or has outgrown it, ``new_context`` creates one with a given number of cells.
         """
+        self.unpark(sequence)
         needed = self._tokens.get(sequence, 0) + rows
         if needed > self.cells:  # The main context must grow first, so that the sequence can always return to it.
             return False
@@ -121,7 +152,10 @@ class SwappingPool(CellPool):
             self._saved.pop(sequence, None)
 
     def share(self, source: int, sequence: int, tokens: int) -> None:  # noqa: ARG002  # `resume` truncates afterwards.
-        if source in self._tokens:
+        if self.parked and self.parked_as(source):
+            self.parked.share(source, sequence)
+            self._tokens[sequence] = self._tokens[source]
+        elif source in self._tokens:
             self._serialise(source)
             # A decode context already takes the memory that is budgeted for its sequence's serialised state.
             self._saved[sequence] = self._saved.pop(source) if source in self._decoding else self._saved[source]
@@ -132,7 +166,9 @@ class SwappingPool(CellPool):
             self._partial[sequence] = self._loaded(source).save(partly=True)
 
     def resume(self, checkpoint: int, sequence: int) -> None:
-        if sequence in self._tokens:
+        if self.parked and self.parked_as(sequence):
+            self.parked.roll_back(sequence, self._partial[checkpoint], self._tokens[sequence])
+        elif sequence in self._tokens:
             holder = self._loaded(sequence)
             self._saved.pop(sequence, None)
             holder.roll_back(self._partial[checkpoint], self._tokens[sequence])
@@ -144,6 +180,8 @@ class SwappingPool(CellPool):
             return
         for table in (self._tokens, self._saved, self._partial, self._swaps):
             table.pop(sequence, None)
+        if self.parked:
+            self.parked.forget(sequence)
         self._unload(sequence)
 
     def length_of(self, sequence: int) -> int:
@@ -165,6 +203,8 @@ class SwappingPool(CellPool):
 
     def put(self, sequence: int, state: Array, tokens: int) -> None:
         """Replace a sequence with the serialised ``state``, which has ``tokens`` tokens. Raises Busy."""
+        if sequence not in self._tokens:  # Its blocks are freed first, because it has nothing to lose.
+            self.forget(sequence)
         self.expect(tokens)
         if tokens > self.cells:
             raise Busy("full: no memory for a replicated KV cache")
@@ -204,6 +244,7 @@ class SwappingPool(CellPool):
 
     def _loaded(self, sequence: int) -> SessionContext:
         """Return the context that holds a sequence, after swapping it into the main one if necessary."""
+        self.unpark(sequence)
         if sequence != self._present and sequence not in self._decoding:
             self._vacate_main()
             self._present = sequence

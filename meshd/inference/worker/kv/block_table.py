@@ -6,7 +6,7 @@ prefix. A shared block is copied before it is written (copy-on-write). This modu
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import overload
 
@@ -130,6 +130,10 @@ class BlockStore:
     """
 
     pools: Mapping[int, BlockPool]
+
+    def pool_of(self, layers: Collection[int]) -> BlockPool | None:
+        """Return the pool that has exactly these ``layers``, or None."""
+        return next((pool for pool in self.pools.values() if pool.layers == set(layers)), None)
 
     @classmethod
     def of(cls, shapes: LayerShapes, windowed: frozenset[int] = frozenset()) -> BlockStore:

@@ -39,9 +39,7 @@ class WorkerReplication:
         self._sessions = sessions
         self._ledger = sessions.ledger
         self._is_pooled = isinstance(stage, PooledStage)
-        self._adopts = False
         if isinstance(stage, PooledStage) and stage.blocks:
-            self._adopts = True
             if blocks:
                 stage.use_blocks(blocks)
             blocks = blocks or stage.blocks
@@ -186,5 +184,5 @@ class WorkerReplication:
         """
         for rows in copy.rows(ask.layers, start, end):
             yield rows
-            if self.store.get(ask.source) is not copy and not self._adopts:
+            if self.store.get(ask.source) is not copy:
                 copy.drop_before(rows.start + rows.n)

@@ -27,12 +27,15 @@ from tests.models.tiny_gguf import stored, tiny_gguf
 
 pytestmark = pytest.mark.gguf
 
+OTHER_SWAPPING = ("deepseek-v4.1-flash", "glm-5.3-flash", "qwen3.8-flash-next", "kimi-k3.1")
+SWAPPING = ["deepseek-v4-flash", *(pytest.param(name, marks=pytest.mark.soak) for name in OTHER_SWAPPING)]
+
 
 @pytest.fixture(scope="module")
 def folder(request, tmp_path_factory):
     family, home = getattr(request, "param", "llama"), tmp_path_factory.mktemp("model")
-    is_large = family in ("glm-5.2", "deepseek-v4-flash")
-    source = write_family(family, home, short=True) if is_large else tiny_gguf(home / "tiny.gguf", family)
+    is_tiny = family in ("llama", "gemma2", "qwen35")
+    source = tiny_gguf(home / "tiny.gguf", family) if is_tiny else write_family(family, home, short=True)
     return stored(source, home / "m")
 
 
@@ -65,7 +68,7 @@ def test_the_latest_chat_and_one_longer_than_all_newer_ones_stay(lengths, runnin
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_ram", [True, False])
-@pytest.mark.parametrize("folder", ["llama", "gemma2", "qwen35", "glm-5.2", "deepseek-v4-flash"], indirect=True)
+@pytest.mark.parametrize("folder", ["llama", "gemma2", "qwen35", "glm-5.2", *SWAPPING], indirect=True)
 def test_chats_that_take_turns_get_the_logits_of_a_fresh_session(folder, monkeypatch, has_ram):
     """Two turns are open at a time, and two of the chats begin alike."""
     dice = Random(5)
@@ -125,6 +128,31 @@ def test_chats_that_fit_together_stay_cached(folder, chats):
             reused = [chat(worker, seed, tokens) for seed in range(chats)]
             assert reused == [0 if tokens == last - 192 else tokens - 64] * chats
             assert stage.pool_bytes <= 1.02 * stage.memory.kv_bytes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("folder", ["qwen35", *SWAPPING], indirect=True)
+def test_a_parked_chat_is_trimmed_to_any_checkpoint_without_being_loaded(folder):
+    """The checkpoint at the end of the prompt lies within a row of a compressed cache."""
+    prompt = 141
+    with loaded(folder) as stage:
+
+        def step(state, end):
+            rows = IDS[state.have : end]
+            return stage.step(stage.layers, [Item(state, state.have, len(rows), 1, prompt, rows)], logits=True)[0]
+
+        first, latest, running = (stage.state(stage.layers) for _ in range(3))
+        step(first, prompt)
+        truth = step(first, prompt + 1)
+        for state, end in ((first, 330), (latest, 330), (running, 70)):
+            step(state, end)
+            state.retire()
+        parked_bytes = pool_of(stage).parked_bytes
+        first.truncate(prompt)
+        assert first.have == prompt
+        assert pool_of(stage).parked_bytes < parked_bytes
+        first.reserve(prompt + 1)
+        np.testing.assert_array_equal(step(first, prompt + 1), truth)
 
 
 def test_a_parked_chat_is_exported_without_being_loaded(folder):
