@@ -95,7 +95,7 @@ class Rerouter:
         self._refused_for_s = 0.0
         # This is True if a hop has reported since the last retry that it is only temporarily full.
         self._passing = False
-        self._was_too_long = False  # This is True if no route has had the memory for the pending token.
+        self._was_too_long = False  # This is True if no route had the memory for the pending token at the last try.
 
     # --- evidence -----------------------------------------------------------------------------------------------------
 
@@ -264,8 +264,11 @@ class Rerouter:
         """Handle a failover in which all replicas are full, by resending the step shortly so that a hop queues it."""
         steps = self._steps
         shortage = None if self._passing else self._shortage(steps.reserved)
-        self._was_too_long |= shortage is not None
-        if self._passing or (shortage and shortage.is_passing and now + SLOT_WAIT_S < self._stalled_at):
+        # Memory that has just returned takes a moment to reach the engines, so the wait starts over.
+        has_ended = self._was_too_long and shortage is None
+        self._was_too_long = shortage is not None
+        may_pass = has_ended or (shortage is not None and shortage.is_passing)
+        if self._passing or (may_pass and now + SLOT_WAIT_S < self._stalled_at):
             self._refused_for_s = 0.0
         until = now + SLOT_WAIT_S - self._refused_for_s
         if steps.begun and shortage is None:
