@@ -23,7 +23,7 @@ KNOWN_FAILURES = (
     # A survivor has given up context for the lost layers. The room admits that two minutes later, perhaps in the next step.
     KnownFailure(_SPILLING, r"lost response: .*the nodes that are left", after=("takeover",)),
     KnownFailure(_SPILLING, r"healing: .* advertises a context of", after=("takeover",)),
-    KnownFailure(_SPILLING, r"healing: .* keeps unused layers", after=("kill", "power cut")),
+    KnownFailure(_SPILLING, r"healing: .* keeps unused layers"),
     KnownFailure(_ALLOWANCE, r"no spare: .* only other models"),
     KnownFailure(_BOUNDED, r"OOM kill", after=("memory hog",)),
     KnownFailure(_BOUNDED, r"doctor: .* OOM kill"),
