@@ -198,7 +198,7 @@ class CellMemory(KvMemory):
 
     def limit(self, spare_bytes: int, /) -> None:
         for pool in self.segments.pools():
-            pool.spare_cells = spare_bytes * self._most_cells // max(1, self.kv_bytes)
+            pool.spare_cells = spare_bytes // self.cost.lasting_bytes
 
     def shrink(self) -> None:
         self.sequences.tidy()
