@@ -36,16 +36,17 @@ from meshd.inference.worker.kv.block_table import BlockStore
 StateLayout: TypeAlias = SequenceFormat | RangeFormat
 
 
-def chats_to_park(lengths: Mapping[int, int], running_tokens: int) -> list[int]:
+def chats_to_park(lengths: Mapping[int, int], running_tokens: int, new_tokens: int) -> list[int]:
     """Return the chats that should leave the cells. ``lengths`` has the tokens of each cached chat, newest first.
 
-    The latest chat stays. So does one that is longer than all newer ones together with the ``running_tokens``, because
-    moving a long chat out and back for a short request, such as one for its title, would cost more than it saves.
+    The latest chat stays unless as many ``new_tokens`` are about to be computed, beside which its move is cheap. An
+    older one stays if it is longer than all newer ones together with the ``running_tokens`` and the new ones, because
+    moving a long chat out and back for a short request would cost more than it saves.
     """
     parked = []
-    newer_tokens = running_tokens
+    newer_tokens = running_tokens + new_tokens
     for rank, (sequence, tokens) in enumerate(lengths.items()):
-        if rank and tokens <= newer_tokens:
+        if tokens <= (newer_tokens if rank else new_tokens):
             parked.append(sequence)
         newer_tokens += tokens
     return parked
@@ -138,23 +139,24 @@ class ParkingPool(CellPool):
             self._make_way(rows)
             return
         start, tokens = self._in_cells(sequence), self._in_blocks(sequence)
-        leaving_cells = sum(map(self._in_cells, self._due(tokens + rows)))
+        leaving_cells = sum(map(self._in_cells, self._due(rows, tokens)))
         added_cells = self._grown_size(self.live + tokens + rows) - self.cells
         if fits_in_ram((leaving_cells + max(0, added_cells)) * self._shape.cell_bytes):
-            self._make_way(tokens + rows)
+            self._make_way(rows, tokens)
             self._load_parked(sequence, start + tokens)
         else:
             self._exchange_through_file(sequence, start, start + tokens, rows)
 
     # --- parking ------------------------------------------------------------------------------------------------------
 
-    def _make_way(self, rows: int) -> None:
-        """Park the chats that are due, and then fit the pool to the remaining cells and ``rows`` more."""
-        if due := self._due(rows):
+    def _make_way(self, new_tokens: int, loaded_tokens: int = 0) -> None:
+        """Park the chats that are due, and then fit the pool to the remaining cells and the further tokens."""
+        rows = new_tokens + loaded_tokens
+        if due := self._due(new_tokens, loaded_tokens):
             self._leaving = due
             try:
                 self._shape.before_growth()  # This may evict or replace some of them.
-                for sequence in self._due(rows):
+                for sequence in self._due(new_tokens, loaded_tokens):
                     self._park(sequence)
             finally:
                 self._leaving = ()
@@ -165,18 +167,18 @@ class ParkingPool(CellPool):
                 self._compact()
         super().expect(rows)
 
-    def _due(self, rows: int) -> list[int]:
-        """Return the cached chats to park before the running sessions get ``rows`` more tokens."""
+    def _due(self, new_tokens: int, loaded_tokens: int) -> list[int]:
+        """Return the cached chats to park before the running sessions compute and load this many tokens."""
         cached = self._shape.cached()
         if not (any(map(self._in_cells, cached)) and self.store and self._parked):
             return []
-        running_tokens = sum(self._in_cells(each) for each in self._serials if each not in cached)
+        running_tokens = loaded_tokens + sum(self._in_cells(each) for each in self._serials if each not in cached)
         lengths = {each: self._in_cells(each) + self._in_blocks(each) for each in cached}
-        due = chats_to_park(lengths, running_tokens + rows)
+        due = chats_to_park(lengths, running_tokens, new_tokens)
         movable = list(self._unshared(cached))
         due = [each for each in movable if each in due]
         leaving_cells = sum(map(self._in_cells, due))
-        needed = running_tokens + sum(map(self._in_cells, movable)) + rows - leaving_cells
+        needed = running_tokens + sum(map(self._in_cells, movable)) + new_tokens - leaving_cells
         # A few long chats may fit together only if one more stays. Parking it would then evict a live chat.
         if due and leaving_cells > self.spare_cells >= needed + self._in_cells(due[0]) - self.cells:
             needed += self._in_cells(due.pop(0))
@@ -228,7 +230,7 @@ class ParkingPool(CellPool):
                 table.write(*chunk, {layer: memoryview(next(saved)) for layer in layers})
 
             try:
-                self._make_way(end - start + rows)
+                self._make_way(rows, end - start)
                 for chunk in left:
                     read_back(chunk)
                     self._load_parked(sequence, chunk[1])

@@ -59,11 +59,36 @@ def run_short_of_ram(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("lengths", "running", "parked"),
-    [([800, 800, 800], 800, [1, 2]), ([50, 60, 9000], 70, [1]), ([5000, 4000, 9000], 70, [1, 2]), ([10], 9000, [])],
+    ("lengths", "running", "new", "parked"),
+    [
+        ([800, 800, 800], 800, 70, [1, 2]),
+        ([50, 60, 9000], 70, 1, [1]),
+        ([5000, 4000, 9000], 0, 70, [1, 2]),
+        ([10], 9000, 1, []),
+        ([800, 9000], 0, 800, [0]),
+    ],
 )
-def test_the_latest_chat_and_one_longer_than_all_newer_ones_stay(lengths, running, parked):
-    assert chats_to_park(dict(enumerate(lengths)), running) == parked
+def test_a_chat_stays_while_moving_it_would_cost_more_than_it_saves(lengths, running, new, parked):
+    assert chats_to_park(dict(enumerate(lengths)), running, new) == parked
+
+
+def test_a_new_prompt_is_not_computed_beside_an_equally_long_chat(folder):
+    with loaded(folder) as stage:
+        worker = worker_of(stage)
+        for seed in range(3):
+            chat(worker, seed, 512)
+            assert pool_of(stage).used < 2 * 512
+
+
+def test_two_chats_that_take_turns_both_stay_in_the_cells(folder):
+    with loaded(folder) as stage:
+        worker = worker_of(stage)
+        for seed in range(2):
+            chat(worker, seed, 512)
+        for tokens in (576, 640):
+            for seed in range(2):
+                assert chat(worker, seed, tokens) == tokens - 64
+                assert not pool_of(stage).parked_bytes
 
 
 @pytest.mark.slow
