@@ -11,7 +11,8 @@ times `WIDER`.
 4,096 tokens has filled up, and ``side_requests`` asks for a title, tags and follow-up questions after every response.
 There, ``reused`` is a share of all prompt tokens.
 
-Then two replicas of Granite get a chat of each length in ``CHATS_LONG`` (3000,30000), and one is killed in its second answer.
+Then two replicas of Granite get a chat, and one is killed in its second response. ``CHATS_LONG`` (3000:0.9,30000:0.3) lists
+each chat's tokens, and the share of a replica's context that they take.
 """
 
 import os
@@ -46,7 +47,7 @@ CASES = ",".join(
         "divided:6:0.7:3,divided:6:0.85:3,no_spares:6:0.7:3",
     ]
 )
-LONG = [int(tokens) for tokens in os.environ.get("CHATS_LONG", "3000,30000").split(",") if tokens]
+LONG = os.environ.get("CHATS_LONG", "3000:0.9,30000:0.3")
 WORDS = ("river", "stone", "light", "night", "house", "water", "small", "green", "ship", "road")
 WIDER = {"gemma": 3}  # its windows would outweigh shorter chats
 KILLED_AT = 4
@@ -259,15 +260,16 @@ def peak_mb(pid):
     return own_kb / 1024 + sum(map(peak_mb, children))
 
 
-def long_chat(recorder, tokens):
-    """Each replica has memory for three such chats. The first turn is not pinned, so both may read it."""
+def long_chat(recorder, tokens, share):
+    """The first turn is not pinned, so both replicas may prefill it."""
     chat = Chat(tokens)
     tally = Tally()
     file = FOLDER / "granite.gguf"
     if not file.exists():
         file.symlink_to(granite())
-    with a_room(pulled(file), 2, 1, 3 * tokens + 2048) as room:
+    with a_room(pulled(file), 2, 1, round(tokens / share)) as room:
         with room.client("n1", timeout_s=PATIENCE_S) as client:
+            context = client.get("/status")["models"][0]["context_length"]
             read_s, _ = chat.take_turn(client, tokens, tally)
             until(lambda: is_quiet(client), "the copies are whole", PATIENCE_S)
         victim = chat.report["route"][-1]["name"]
@@ -282,6 +284,7 @@ def long_chat(recorder, tokens):
         recorder.row(
             model="granite",
             tokens=chat.tokens,
+            context=context,
             read_s=read_s,
             second_turn_s=second_s,
             stall_s=stall_s,
@@ -308,8 +311,9 @@ def run() -> None:
             in_turns(recorder, name, case)
     for case in filter(None, os.environ.get("CHATS_APPS", ",".join(APPS)).split(",")):
         as_an_app(recorder, "smollm2", case)
-    for tokens in LONG:
-        long_chat(recorder, tokens)
+    for case in filter(None, LONG.split(",")):
+        tokens, share = case.split(":")
+        long_chat(recorder, int(tokens), float(share))
 
 
 if __name__ == "__main__":

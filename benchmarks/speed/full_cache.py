@@ -9,7 +9,10 @@ different tokens that prompt lookup proposes many drafts, which sampling then re
 ``families`` compares a full cache with an empty one, for each kind of cache. Two nodes of this checkout take turns: one
 has a full cache, and the other keeps no finished chats.
 
-    FULL_CACHE_PARTS      latency,families
+``memory`` compares the growth of resident memory with the size of the cached tokens. It measures again five seconds after
+the older half of the chats has expired, and then checks that the newer half is still cached.
+
+    FULL_CACHE_PARTS      latency,families,memory
     FULL_CACHE_PROGRAMS   meshd,release,server
     FULL_CACHE_WORKLOADS  one,four,drafts
     FULL_CACHE_FAMILIES   dense,q8,window,hybrid,latent,sparse,compressed
@@ -39,7 +42,7 @@ from tests.household.models import write_chat_model
 from tests.models.tiny_gguf import TOKENS
 from tests.released.checkout import SEVENTH_RELEASE
 
-PARTS = os.environ.get("FULL_CACHE_PARTS", "latency,families").split(",")
+PARTS = os.environ.get("FULL_CACHE_PARTS", "latency,families,memory").split(",")
 PROGRAMS = os.environ.get("FULL_CACHE_PROGRAMS", "meshd,release,server").split(",")
 FAMILIES = os.environ.get("FULL_CACHE_FAMILIES", "dense,q8,window,hybrid,latent,sparse,compressed").split(",")
 ROUNDS = int(os.environ.get("FULL_CACHE_ROUNDS", "3"))
@@ -50,6 +53,10 @@ SERVER_CONTEXT = 16384  # llama-server keeps the other chats in its prompt cache
 LETTERS = "abcdefgijklmnopqrsuvwxyz"  # Each is one token in all of these models.
 FAMILY_CAPACITY_MB = 900
 FAMILY_PROMPTS = 64  # This many chats fill either that memory or a stage's table of sessions.
+TOKEN_BYTES = 128 << 10  # This is one token's KV cache in Llama 8B.
+HALF_CHATS = 16
+TTL_S = 90  # This must be longer than it takes to send both halves of the chats.
+RELEASE_S = 5
 
 
 class Workload(NamedTuple):
@@ -147,7 +154,31 @@ def families():
         Recorder("full_cache").row(family=family, **full_over_empty(file, *flags))
 
 
+def memory():
+    file = random_gguf(FOLDER, "8B-cache")
+    older, newer = range(HALF_CHATS), range(HALF_CHATS, 2 * HALF_CHATS)
+    with node_of(CURRENT, file, "--capacity-mb", str(KV_MB), "--prefix-cache-ttl", str(TTL_S)) as url:
+
+        def usage_of(numbers):
+            return [ask(url, number, Workload(), letter_id).usage for number in numbers]
+
+        def record(state, usages):
+            tokens_mb = sum(usage["total_tokens"] for usage in usages) * TOKEN_BYTES / MB
+            Recorder("full_cache").row(state=state, tokens_mb=tokens_mb, grown_mb=usage_of_children()[1] - empty_mb)
+
+        _, empty_mb = usage_of_children()
+        expiring = usage_of(older)
+        expires_at = time.monotonic() + TTL_S
+        time.sleep(2 * RELEASE_S)
+        staying = usage_of(newer)
+        record("all cached", expiring + staying)
+        time.sleep(expires_at + RELEASE_S - time.monotonic())
+        record("half expired", staying)
+        for usage in usage_of(newer):
+            assert usage["prompt_tokens_details"]["cached_tokens"] >= PROMPT_TOKENS, "a newer chat was evicted"
+
+
 def run():
     FOLDER.mkdir(exist_ok=True)
     for part in PARTS:
-        {"latency": latency, "families": families}[part]()
+        {"latency": latency, "families": families, "memory": memory}[part]()
