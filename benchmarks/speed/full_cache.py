@@ -54,9 +54,9 @@ LETTERS = "abcdefgijklmnopqrsuvwxyz"  # Each is one token in all of these models
 FAMILY_CAPACITY_MB = 900
 FAMILY_PROMPTS = 64  # This many chats fill either that memory or a stage's table of sessions.
 TOKEN_BYTES = 128 << 10  # This is one token's KV cache in Llama 8B.
-HALF_CHATS = 16
+CHATS_PER_HALF = 16
 TTL_S = 90  # This must be longer than it takes to send both halves of the chats.
-RELEASE_S = 5
+SETTLE_S = 5  # The memory of an expired chat must be returned within this time.
 
 
 class Workload(NamedTuple):
@@ -156,7 +156,7 @@ def families():
 
 def memory():
     file = random_gguf(FOLDER, "8B-cache")
-    older, newer = range(HALF_CHATS), range(HALF_CHATS, 2 * HALF_CHATS)
+    older, newer = range(CHATS_PER_HALF), range(CHATS_PER_HALF, 2 * CHATS_PER_HALF)
     with node_of(CURRENT, file, "--capacity-mb", str(KV_MB), "--prefix-cache-ttl", str(TTL_S)) as url:
 
         def usage_of(numbers):
@@ -169,10 +169,10 @@ def memory():
         _, empty_mb = usage_of_children()
         expiring = usage_of(older)
         expires_at = time.monotonic() + TTL_S
-        time.sleep(2 * RELEASE_S)
+        time.sleep(2 * SETTLE_S)
         staying = usage_of(newer)
         record("all cached", expiring + staying)
-        time.sleep(expires_at + RELEASE_S - time.monotonic())
+        time.sleep(expires_at + SETTLE_S - time.monotonic())
         record("half expired", staying)
         for usage in usage_of(newer):
             assert usage["prompt_tokens_details"]["cached_tokens"] >= PROMPT_TOKENS, "a newer chat was evicted"
