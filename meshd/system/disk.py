@@ -17,13 +17,14 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain, zip_longest
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 from meshd import system
 
 READERS: Final = 4  # This many reads run concurrently. A single reader leaves an SSD idle half of the time.
 READ_BYTES: Final = 2 << 20  # Each read requests this many bytes. Larger reads are no faster.
-_SECTOR: Final = 4096  # Direct I/O requires the offset, length and buffer address to be multiples of this size.
+# Direct I/O requires the offset, length and buffer address to be multiples of this size.
+SECTOR_BYTES: Final = 4096
 # A disk speed measurement performs at most this many reads.
 _SAMPLE_READS: Final = 64
 # A disk speed measurement stops after this many seconds.
@@ -41,6 +42,32 @@ be shorter. If the file is truncated, iteration stops before the incomplete chun
 """
 
 
+def aligned_buffer(size: int) -> memoryview:
+    """Return ``size`` zero bytes that suit direct I/O."""
+    return memoryview(mmap.mmap(-1, size, access=mmap.ACCESS_COPY))
+
+
+def bypass_page_cache(file: IO[bytes]) -> bool:
+    """Switch an open file to direct I/O, and return whether its system supports that."""
+    if sys.platform != "win32":
+        import fcntl  # noqa: PLC0415 - Windows lacks this module.
+
+        with contextlib.suppress(OSError):
+            if sys.platform == "darwin":
+                fcntl.fcntl(file, fcntl.F_NOCACHE, 1)
+            else:
+                fcntl.fcntl(file, fcntl.F_SETFL, fcntl.fcntl(file, fcntl.F_GETFL) | os.O_DIRECT)
+            return True
+    return False
+
+
+def evict_from_page_cache(file: IO[bytes]) -> None:
+    """Write a file's dirty pages, and on Linux drop all of its pages from the cache."""
+    os.fsync(file.fileno())
+    if sys.platform == "linux":
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 class UncachedReader:
     """Reads up to ``most_bytes`` at a time, bypassing the page cache. It is not thread-safe.
 
@@ -49,7 +76,7 @@ class UncachedReader:
     """
 
     def __init__(self, most_bytes: int = READ_BYTES, *, evicts: bool = True) -> None:
-        self._buffer = memoryview(mmap.mmap(-1, most_bytes + 2 * _SECTOR, access=mmap.ACCESS_COPY))
+        self._buffer = aligned_buffer(most_bytes + 2 * SECTOR_BYTES)
         self._evicts = evicts
 
     def read(self, path: Path, start: int, size: int) -> memoryview:
@@ -71,13 +98,13 @@ class UncachedReader:
         return self.read(path, start, size)
 
     def _read(self, path: Path, start: int, size: int, opener: Callable[[str, int], int]) -> memoryview:
-        before = start % _SECTOR
+        before = start % SECTOR_BYTES
         wanted = before + size
-        span = self._buffer[: wanted + -wanted % _SECTOR]
+        span = self._buffer[: wanted + -wanted % SECTOR_BYTES]
         have = 0
         with open(path, "rb", buffering=0, opener=opener) as file:
             file.seek(start - before)
-            while have < wanted and have % _SECTOR == 0 and (got := file.readinto(span[have:])):
+            while have < wanted and have % SECTOR_BYTES == 0 and (got := file.readinto(span[have:])):
                 have += got
             # Drop the pages from the page cache, in case the file system lacks direct I/O and has cached them.
             if sys.platform == "linux" and self._evicts:

@@ -1,9 +1,10 @@
-"""Distinguishes a folder whose disk is not mounted from a folder that does not exist yet. These functions block."""
+"""Finds out what a folder is stored on, and whether its disk is mounted. These functions block."""
 
 from __future__ import annotations
 
 import os
 import re
+import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -11,6 +12,25 @@ from typing import Final
 _FSTAB: Final = Path("/etc/fstab")
 _MOUNTED: Final = Path("/proc/self/mounts")
 _MOUNT_FOLDERS: Final = tuple(map(Path, ("/mnt", "/media", "/run/media", "/Volumes")))
+
+
+def is_in_ram(folder: Path) -> bool:
+    """Return whether Linux keeps a folder's files in memory. Raises OSError if the folder is missing."""
+    number = _device_number(folder)
+    with suppress(OSError):
+        table = os.fsdecode(Path("/proc/self/mountinfo").read_bytes())
+        return bool(re.search(rf"^\d+ \d+ {number} .* - (tmpfs|ramfs) ", table, re.MULTILINE))
+    return False
+
+
+def is_on_card(folder: Path) -> bool:
+    """Return whether Linux has a folder on an SD card or on eMMC. Raises OSError if the folder is missing."""
+    return "/mmcblk" in os.path.realpath(f"/sys/dev/block/{_device_number(folder)}")
+
+
+def _device_number(folder: Path) -> str:
+    number = folder.stat().st_dev
+    return "" if sys.platform == "win32" else f"{os.major(number)}:{os.minor(number)}"
 
 
 def vacant_mount_point(path: Path) -> Path | None:

@@ -73,6 +73,13 @@ else:
         _libc.munmap(address, size)
 
 
+def discard(address: int, size: int) -> None:
+    """Return the whole pages of a private anonymous mapping to the system, except on Windows. They may be written again."""
+    start, end = address + -address % _PAGE, (address + size) // _PAGE * _PAGE
+    if sys.platform != "win32" and start < end:
+        _decommit(start, end - start)
+
+
 class Reservation:
     """``size`` bytes of address space that take no memory until they are committed and written.
 
