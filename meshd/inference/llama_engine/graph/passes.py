@@ -40,6 +40,7 @@ class Pass:
     joined: bool = False  # If true, the tokens of the batch attend to each other without a causal mask.
     # In a decode pass, this rule can split some of the matmuls (`MatmulPlan`) or batch them (`Lockstep`).
     matmul: NodeRule | None = None
+    shed_version: int = 0  # This identifies the weights that are streamed (`WeightShedder.version`).
     dry: bool = False  # A dry pass only allocates KV cells, and its results are ignored.
     # This marks a dry pass whose state is inspected with `StateMap`. It computes nothing on the CPU, and finds the
     # caches' buffers on a GPU.

@@ -85,7 +85,8 @@ class GraphRunner:
             recording.derived.clear()
 
     def _compiled(self, what: Pass, part: GraphPart, recording: RecordedGraph[_Compiled]) -> _Compiled:
-        key = (part, what.matmul, what.dry, bool(what.undoable), self.paged.store if self.paged else None)
+        store = self.paged.store if self.paged else None
+        key = (part, what.matmul, what.shed_version, what.dry, bool(what.undoable), store)
         for compiled in recording.derived:
             if compiled.key == key:
                 return compiled

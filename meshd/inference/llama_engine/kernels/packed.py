@@ -102,6 +102,10 @@ class PackedMatrices:
         self._packed |= _pack_together(kernels, left, threads)
         self._addresses = {name: packed.ctypes.data for name, packed in self._packed.items()}
 
+    def memory_of(self, name: str) -> Array | None:
+        """Return the memory of a packed tensor, or None."""
+        return self._packed.get(name)
+
     def address_of(self, weights: GgmlTensor) -> int | None:
         """Return the address of a tensor's packed weights, or None if they are not packed.
 

@@ -49,8 +49,8 @@ class SegmentWeights(Protocol):
     def rules(self, _what: Pass, /) -> list[NodeRule]:
         """Create the rules that override how graph nodes are computed with these weights.
 
-        The rules are cached with the compiled graph, so they may depend on no field of the pass except `Pass.matmul`
-        and `Pass.dry`.
+        The rules are cached with the compiled graph, so they may depend on no field of the pass except `Pass.matmul`,
+        `Pass.shed_version` and `Pass.dry`.
         """
         return []
 

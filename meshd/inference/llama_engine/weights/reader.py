@@ -15,13 +15,12 @@ from typing import Final
 
 from meshd.errors import WeightsDamaged
 from meshd.inference.llama_engine.ggml import Array
-from meshd.inference.worker import pages
 from meshd.models.files import disk_errors
 from meshd.models.formats.checkpoint import TensorInfo
 from meshd.models.gguf.division import TABLE
 from meshd.models.storage import repair_log
 from meshd.models.storage.tensor_checks import TensorChecks
-from meshd.system import device
+from meshd.system import device, virtual_memory
 from meshd.system.disk import ReadPieces, read_cached, read_once
 
 # Weights larger than this fraction of free memory are not kept in the page cache, as two copies would not fit.
@@ -91,7 +90,7 @@ class WeightReader:
         # Release the pages of unused packed tensors explicitly, because they share an allocation with used ones.
         while self._packed:
             _, unused = self._packed.popitem()
-            pages.release(unused.ctypes.data, len(unused))
+            virtual_memory.discard(unused.ctypes.data, len(unused))
         with disk_errors(self._folder), ThreadPoolExecutor(threads) as pool:
             list(pool.map(self.check, list(self._unread)))
         self._is_finished = True

@@ -21,14 +21,11 @@ from meshd.models.gguf.architectures import PLANNED_STATES, state_bytes
 from meshd.models.storage import repair_log
 from meshd.vocabulary import MB, LayerRange
 from tests.inference.llama.kv.cells import in_cells
-from tests.inference.llama.weights.damage import IDS, PROMPT, flip
+from tests.inference.llama.weights.damage import BACK, FRONT, IDS, PROMPT, STEPS, flip, logits_of
 from tests.models.real_shapes import FAMILIES, files, write_narrow
 from tests.models.tiny_gguf import stored, tiny_gguf
 
 pytestmark = pytest.mark.gguf
-
-STEPS = (PROMPT, 1, 1, 3, 1, 2)
-FRONT, BACK = LayerRange(0, 3), LayerRange(3, 6)
 
 
 @pytest.fixture(autouse=True)
@@ -46,19 +43,6 @@ def kernels():
 def from_disk(folder, layers, kernels, most_held_bytes=MB):
     disk = WeightStreamer(folder, layers, DiskNotes(), kernels=kernels, most_held_bytes=most_held_bytes)
     return LlamaStage(folder, layers, threads=1, kv_bytes=32 * MB, kernels=kernels, disk=disk)
-
-
-def logits_of(stages, between=lambda _step: None):
-    states = [stage.state(stage.layers) for stage in stages]
-    found = []
-    for step, n in enumerate(STEPS):
-        between(step)
-        start = states[0].have
-        rows = IDS[start : start + n]
-        for stage, state in zip(stages, states, strict=True):
-            (rows,) = stage.step(stage.layers, [Item(state, start, n, n, PROMPT, rows)], logits=True)
-        found.append(rows)
-    return np.concatenate(found)
 
 
 @pytest.mark.slow

@@ -129,6 +129,11 @@ class _ReadAhead:
         self._wanted = iter(())
         self._waiting = None
 
+    def close(self) -> None:
+        """Free the buffers, which graph rules would otherwise keep alive."""
+        self.stop()
+        self._free_slots.clear()
+
     def _free_slot(self) -> None:
         if self._slot_in_use is not None:
             self._free_slots.append(self._slot_in_use)
@@ -225,7 +230,8 @@ class WeightCache:
 
     def close(self) -> None:
         """Stop the reader threads and free the cached weights."""
-        self._stop()
+        self._dense.close()
+        self._experts.close()
         self._readers.shutdown()
         self._stripe_caches.clear()
 

@@ -12,8 +12,7 @@ The module raises ModelRefused, DoesNotFit or StateError.
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -21,12 +20,12 @@ from pathlib import Path
 import numpy as np
 from msgspec import Struct, field
 
-from meshd.errors import DoesNotFit, MeshdError
+from meshd.errors import DoesNotFit
 from meshd.inference.llama_engine.ggml import Array, CpuBackend
 from meshd.inference.llama_engine.kernels.native import Kernels
 from meshd.inference.llama_engine.weights.from_disk.cache import WeightCache
 from meshd.inference.llama_engine.weights.from_disk.products import DiskMatmuls, PieceMultiplier, StreamedTensor
-from meshd.inference.llama_engine.weights.from_disk.tensors import CheckedTensors, Checksums, Stripe
+from meshd.inference.llama_engine.weights.from_disk.tensors import CheckedTensors, Checksums, Stripe, fatal_errors
 from meshd.inference.llama_engine.weights.from_disk.usage import MatmulUse, must_be_resident, streamable
 from meshd.inference.llama_engine.weights.slices import GgufSlice
 from meshd.models.files import disk_errors
@@ -121,7 +120,7 @@ class WeightStreamer:
 
     def rows(self, table: TensorInfo, ids: Array) -> bytes:
         """Read the embedding table's rows for ``ids`` from disk."""
-        with _fatal():
+        with fatal_errors():
             return self._tensors.rows(table, ids.tolist())
 
     def _progressed(self) -> None:
@@ -137,7 +136,7 @@ class WeightStreamer:
             )
 
     def _load(self, stripe: Stripe, matrix: int, buffer: Array) -> None:
-        with _fatal():
+        with fatal_errors():
             data = np.frombuffer(self._tensors.piece(stripe, matrix), np.uint8)
         part = self._packed.get(stripe.tensor)
         if part is None or self._kernels is None:
@@ -146,11 +145,3 @@ class WeightStreamer:
             self._kernels.pack(
                 part.kind, part.shape[-1], stripe.rows, data.ctypes.data, 0, stripe.rows, buffer.ctypes.data
             )
-
-
-@contextlib.contextmanager
-def _fatal() -> Iterator[None]:
-    try:
-        yield
-    except MeshdError as error:
-        raise SystemExit(error.message) from error

@@ -7,6 +7,7 @@ the node watches. The module is thread-safe, and raises WeightsDamaged (naming t
 
 from __future__ import annotations
 
+import contextlib
 import math
 import struct
 import threading
@@ -19,7 +20,7 @@ from typing import Final
 
 import xxhash
 
-from meshd.errors import WeightsDamaged
+from meshd.errors import MeshdError, WeightsDamaged
 from meshd.inference.llama_engine.kernels.packed import PACKED_ROWS
 from meshd.models.files import CORRUPTION_ERRNOS, disk_errors
 from meshd.models.formats.checkpoint import TensorInfo
@@ -81,6 +82,15 @@ def _height(tensor: TensorInfo, matrices: int) -> int:
     return math.prod(tensor.shape[:-1]) // matrices
 
 
+@contextlib.contextmanager
+def fatal_errors() -> Iterator[None]:
+    """Terminate the process if the block fails to read weights, because later passes would need them too."""
+    try:
+        yield
+    except MeshdError as error:
+        raise SystemExit(error.message) from error
+
+
 class CheckedTensors:
     """Reads and verifies ``tensors`` of the model in ``folder``.
 
@@ -128,15 +138,15 @@ class CheckedTensors:
                 else:
                     damaged.append(tensor.name)
         if damaged:
-            raise self._damage(damaged)
+            raise self.damage(damaged)
 
     def piece(self, stripe: Stripe, matrix: int) -> memoryview:
         """Read the rows ``stripe`` of one matrix and verify their checksum. The result is valid until this thread's next read."""
-        data = self._read(stripe, matrix)
+        data = self.read_unverified(stripe, matrix)
         number = matrix * stripe.siblings + stripe.number
         (expected,) = _CHECKSUM.unpack_from(self._checksums[stripe.tensor.name], number * _CHECKSUM.size)
         if len(data) != stripe.size_bytes or xxhash.xxh3_64_intdigest(data) != expected:
-            raise self._damage([stripe.tensor.name])
+            raise self.damage([stripe.tensor.name])
         return data
 
     def whole(self, tensor: TensorInfo) -> Iterator[bytes]:
@@ -163,7 +173,9 @@ class CheckedTensors:
 
     def _checksums_of(self, checks: TensorChecks, advance: Callable[[int], None], tensor: TensorInfo) -> bytes | None:
         """Return the checksums of a tensor's chunks, or None if the tensor is corrupt."""
-        pieces = checks.passing(tensor, (self._read(stripe, matrix) for stripe, matrix in self._pieces(tensor)))
+        pieces = checks.passing(
+            tensor, (self.read_unverified(stripe, matrix) for stripe, matrix in self._pieces(tensor))
+        )
         checksums = bytearray()
         try:
             with disk_errors(self._folder):
@@ -174,7 +186,7 @@ class CheckedTensors:
             return None
         return bytes(checksums)
 
-    def _read(self, stripe: Stripe, matrix: int) -> memoryview:
+    def read_unverified(self, stripe: Stripe, matrix: int) -> memoryview:
         """Read one chunk without verifying it. The result is empty if that part of the disk is unreadable."""
         if not hasattr(self._of_thread, "reader"):
             self._of_thread.reader = UncachedReader(self.largest_bytes)
@@ -188,5 +200,6 @@ class CheckedTensors:
                     raise
                 return memoryview(b"")
 
-    def _damage(self, names: Sequence[str]) -> WeightsDamaged:
+    def damage(self, names: Sequence[str]) -> WeightsDamaged:
+        """Report corrupt tensors in the repair log, and return the error."""
         return WeightsDamaged(repair_log.append(self._folder, "damaged", names).text("the model"))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
 from msgspec import Struct
@@ -27,14 +27,34 @@ class MatmulUse(Struct, frozen=True, array_like=True):
     experts: int  # A router selects among this many matrices. The value is 1 if every pass reads the whole tensor.
 
 
+class TensorUses:
+    """Collects how graphs use the stored tensors of ``piece``. `streamable` explains the other arguments."""
+
+    def __init__(self, piece: GgufSlice, *, own_kernels: bool, reads_tokens: bool) -> None:
+        self._stored = {part.name: part for part in piece.parts if part.place}
+        self._own_kernels = own_kernels
+        self._reads_tokens = reads_tokens
+        self.uses: dict[str, set[MatmulUse | None]] = {}  # None stands for a use that rules streaming out.
+
+    def inspect(self, nodes: Iterable[GgmlTensor]) -> None:
+        for node in nodes:
+            if self._reads_tokens or not is_unused_lookup(node):
+                for name, use in _uses(node, self._stored, own_kernels=self._own_kernels):
+                    self.uses.setdefault(name, set()).add(use)
+
+    @property
+    def streamable(self) -> dict[str, MatmulUse]:
+        """The tensors that only matmuls use, and all in the same way."""
+        return {name: use for name, (use, *others) in self.uses.items() if use is not None and not others}
+
+
 def streamable(piece: GgufSlice, backend: CpuBackend, *, own_kernels: bool, reads_tokens: bool) -> dict[str, MatmulUse]:
     """Return, by name, the stored tensors that only matmuls use, and all in the same way.
 
     ``reads_tokens`` is true if the graph's own lookup of token embeddings is needed.
     """
-    stored = {part.name: part for part in piece.parts if part.place}
     empty = replace(piece, parts=[replace(part, pieces=None, place=None) for part in piece.parts])
-    uses: dict[str, set[MatmulUse | None]] = {}
+    found = TensorUses(piece, own_kernels=own_kernels, reads_tokens=reads_tokens)
     with contextlib.ExitStack() as stack:
         model = stack.enter_context(contextlib.closing(Model(empty)))
         # A serving context has several sequences. With only one, MiniMax M3 would build a different graph.
@@ -44,15 +64,11 @@ def streamable(piece: GgufSlice, backend: CpuBackend, *, own_kernels: bool, read
         stack.callback(context.close)
         # Inspect both batch sizes, because some layers use a different graph for a single token.
         for rows in (2, 1):
-            for node in context.record([0] * rows).values():
-                if reads_tokens or not is_unused_lookup(node):
-                    for name, use in _uses(node, stored, own_kernels=own_kernels):
-                        uses.setdefault(name, set()).add(use)
+            found.inspect(context.record([0] * rows).values())
     # Matrices that text never uses, such as CogVLM's vision experts, stay on disk too. A resident stage does not pack
     # them either.
-    for part in filter(_is_layer_projection, stored.values()):
-        uses.setdefault(part.name, {MatmulUse(packed=False, experts=1)})
-    return {name: use for name, (use, *others) in uses.items() if use is not None and not others}
+    unused = (part for part in piece.parts if part.place and _is_layer_projection(part) and part.name not in found.uses)
+    return found.streamable | {part.name: MatmulUse(packed=False, experts=1) for part in unused}
 
 
 def must_be_resident(part: Part, streamed: Mapping[str, MatmulUse]) -> bool:
