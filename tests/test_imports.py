@@ -82,7 +82,8 @@ PURE = [
         "inference.text.worker.": "conversation",
         "inference.worker.": "scheduler threads drafting copy_pieces",
         "inference.worker.calls.": "framing",
-        "inference.worker.kv.": "block_table replication_store ledger positions prefix_cache quotes replicated_cache sessions",
+        "inference.worker.kv.": "block_table replication_store ledger positions prefix_cache quotes replicated_cache sessions "
+        "log_tail records spilled_table",
         "links.": "backoff black_holes frame flow_control pacing multiplex interface codec fault",
         "models.": "modelfile dtypes",
         "models.eviction.": "gate",

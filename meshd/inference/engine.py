@@ -25,7 +25,7 @@ from meshd.inference.prefix import Prefix, prompt_prefix
 from meshd.inference.schedule import Answers, Schedule
 from meshd.links.codec import Amount, Count, Finite, Packed, Position, Size, TokenId
 from meshd.models.sizes.offload import DeviceShare
-from meshd.planning.node_memory import NO_RESERVE, CopyReserve
+from meshd.planning.spare_memory import KvGrant
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 
 MAX_TOP_LOGPROBS: Final = 20  # At most this many alternatives (top logprobs) are returned for one token.
@@ -441,6 +441,8 @@ class EngineInfo:
     layout: str = ""  # This identifies the KV replication format. It is empty if the engine cannot replicate.
     # A session's recurrent state takes this many bytes, and must be replicated in addition to the per-token KV.
     snapshot_bytes: int = 0
+    sheddable_bytes: int = 0  # The engine can free this much of its weights, by streaming them from disk.
+    copied_bytes: int = 0  # Weights take this much of the engine's KV budget.
     pairs: bool = False  # If set, the engine implements `Pairing` (tensor parallelism).
     pools: bool = False  # If set, the engine holds an embedding model and implements `pooling.Pooling`.
     version: str = ""  # The inference library (llama.cpp or torch) reports this version.
@@ -490,8 +492,10 @@ class EngineHealth:
     kv_held_bytes: Size = 0  # Sessions, cached prompts and replicated KV caches occupy this many bytes in total.
     # Running sessions, and cached conversations that are likely to continue, occupy this many bytes.
     kv_kept_bytes: Size = 0
-    # This many bytes are reserved for this engine. The node's spares (layers that run from disk) must not use them.
-    kv_claimed_bytes: Size = 0
+    wants_memory: bool = False  # A spare sets this from the call that wakes it until it sleeps again.
+    shed_bytes: Size = 0  # This much of the weights has left memory to make space for KV.
+    spill_bytes: Size = 0  # Replicated KV caches take this much disk space.
+    spill_warning: str = ""  # This explains why they could not be kept on disk recently, or is empty.
     tokens_per_s: Amount = 0.0
     alive: bool = True
     reason: str = ""
@@ -577,17 +581,16 @@ class Engine(Protocol):
         """Wait until the last `resize_kv` takes effect after the current forward pass, or until the engine stops."""
         ...
 
-    def limit_caches(self, space_bytes: int | None, occupied_bytes: int = 0, reserve: CopyReserve = NO_RESERVE) -> None:
-        """Limit the caches so that they fit in ``space_bytes`` together with the sessions.
+    def limit_caches(self, grant: KvGrant, then: Callable[[], None] = lambda: None) -> None:
+        """Limit the caches to the space in ``grant``, which they share with the sessions. This never blocks or fails.
 
-        The caches are cached prompts, replicated KV and weights read from disk. None, the initial value, means the
-        whole KV budget. Another engine still uses ``occupied_bytes`` of that space, so weights and pools must not use
-        those bytes. All caches leave ``reserve`` of the budget free. This never blocks or fails.
+        The caches are cached prompts, replicated KV and weights read from disk. Initially they have the whole KV budget.
+        ``then`` is called once the engine has released the memory, or has stopped.
         """
         ...
 
-    def on_kv_claim(self, callback: Callable[[], None]) -> None:
-        """Set the callback for a rise of `EngineHealth.kv_claimed_bytes`, which precedes the allocation of that memory."""
+    def on_wants_memory(self, callback: Callable[[], None]) -> None:
+        """Set the callback for a change of `EngineHealth.wants_memory`."""
         ...
 
     def stand_by(self, standing: bool) -> None:

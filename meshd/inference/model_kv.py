@@ -1,13 +1,12 @@
-"""Divides one model's KV memory on this node among its engines (`divide_kv`), as their use changes."""
+"""Hands one model's KV memory on this node from one engine to another, as `SharedKv` divides it.
+
+An engine gets more memory only after every engine that must give some up has confirmed the release.
+"""
 
 from __future__ import annotations
 
 import math
-from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from dataclasses import replace
-from functools import lru_cache
-from operator import attrgetter
 from typing import Final
 
 import trio
@@ -18,47 +17,46 @@ from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import Loader
 from meshd.models.dtypes import GGUF
 from meshd.models.sizes.experts import missed_share
-from meshd.models.sizes.kv_budget import RecurrentSpec, kv_bytes_for, kv_type_of, states_bytes, with_kv_type
-from meshd.planning.node_memory import MIN_POOL_GROWTH, RESERVED_ROWS, WORKING_ROWS, KvGrant, KvUse, divide_kv
+from meshd.models.sizes.kv_budget import kv_bytes_for, spec_from_disk
+from meshd.planning.node_memory import MIN_POOL_GROWTH
+from meshd.planning.spare_memory import TYPICAL_TOKENS, KvGrant, SharedKv, SpareUse
 from meshd.ticks import tick
 from meshd.vocabulary import LayerRange, ModelSpec
 
-# While an engine runs from disk, the model's KV budget is redistributed at this interval.
+# While the node has a spare, the engines' use of memory is checked at this interval.
 REBALANCE_INTERVAL_S: Final = 0.5
 _LOADING_RESERVE_DIVISOR: Final = 4  # A quarter of the KV budget stays free for an engine that is still loading.
 _GROWTH_MARGIN_TOKENS: Final = 256  # A conversation can grow by this many tokens before its memory is adjusted.
-# Memory estimates assume a KV cache of this many tokens. A conversation of 2,000 tokens already grows the cache to this
-# size.
-_TYPICAL_TOKENS: Final = 4096
 # While a spare loads and is verified, it takes this multiple of its working memory (up to 1.85 was measured).
 _STARTUP_MEMORY_FACTOR: Final = 2
 _ASLEEP_AFTER_S: Final = 5.0  # A new spare has gone to sleep, and freed that memory, this long after its start.
-_KV_USAGE: Final = attrgetter("sessions", "kv_used_bytes", "kv_held_bytes", "kv_total_bytes", "kv_claimed_bytes")
 
 
 class ModelKv:
     """Divides a model's KV budget between its in-memory engine and its engines that run from disk.
 
-    ``surveyed_states`` are the sizes of recurrent states that ``spec`` counts as weights. An engine that runs from disk
-    has no budget for weights, so its states take KV memory.
+    ``surveyed_states`` are the sizes of recurrent states that ``spec`` counts as weights (`spec_from_disk`).
     """
 
     def __init__(self, spec: ModelSpec, served: ServedModel, surveyed_states: Sequence[int] = ()) -> None:
         self._spec = spec
-        self._disk_spec = spec
-        if any(surveyed_states):
-            self._disk_spec = with_kv_type(RecurrentSpec.of(spec, surveyed_states), kv_type_of(spec))
+        self._disk_spec = spec_from_disk(spec, surveyed_states)
         self._served = served
         self._kv_bytes = 0
+        self.kept_tokens = 0
         self._from_disk: list[Engine] = []
         self._granted: dict[Engine, KvGrant] = {}
+        self._unconfirmed = 0  # This many releases of memory have been ordered, but not confirmed.
         self._starting = 0  # This many spares are being loaded or verified.
         self._asleep_at = -math.inf
-        self._longest = lru_cache(maxsize=1)(self._find_longest)
 
     @property
     def total_bytes(self) -> int:
         return self._kv_bytes
+
+    def keep_context(self, tokens: int) -> None:
+        """From the next `resize` on, let the in-memory engine shed weights to hold ``tokens``."""
+        self.kept_tokens = tokens
 
     def resize(self, kv_bytes: int) -> None:
         """Change the total KV budget, and redistribute it among the model's engines."""
@@ -72,9 +70,7 @@ class ModelKv:
 
     def kv_bytes_from_disk(self, layers: LayerRange) -> int:
         """Return the KV budget for an engine that is about to run ``layers`` from disk."""
-        tokens = self._common_tokens([layers])
-        _, (grant,) = self._grants([KvUse(_cost(self._disk_spec, layers, tokens))], tokens)
-        return grant.kv_bytes
+        return self._shared.budget_of(SpareUse(layers), (), 1)
 
     def failover_bytes(self, tokens: int) -> int:
         """Return the bytes that this node needs to hold a replicated KV cache of ``tokens`` tokens and resume it.
@@ -91,11 +87,15 @@ class ModelKv:
     def missed_share(self, layers: LayerRange) -> float:
         """Return the fraction of the weights in ``layers`` that each token must read from disk instead of memory.
 
-        The estimate assumes that a typical conversation's KV cache is in memory too.
+        The estimate assumes that a typical conversation's KV cache is in memory too. The weights that the in-memory
+        engine sheds count as missed.
         """
-        pass_bytes = RESERVED_ROWS * WORKING_ROWS * 4 * self._spec.hidden_size
-        kept_bytes = self.kv_bytes_from_disk(layers) - _cost(self._disk_spec, layers, _TYPICAL_TOKENS) - pass_bytes
-        return missed_share(self._spec, layers, max(0, kept_bytes))
+        shared = self._shared
+        tokens = min(self._spec.context, TYPICAL_TOKENS)
+        own, (spare,) = shared.divide([SpareUse(layers, serves=True)])
+        own_bytes = min(own.kv_bytes, kv_bytes_for(self._spec, shared.own, tokens)) if shared.own else 0
+        kept_bytes = spare.most_bytes - shared.pass_bytes - kv_bytes_for(self._disk_spec, layers, tokens)
+        return missed_share(self._spec, layers, max(0, kept_bytes - max(0, own_bytes - own.most_bytes)))
 
     def making_space(self, load: Loader) -> Loader:
         """Wrap a loader of spares, so that the spares that are serving evict cached weights while a new one starts."""
@@ -110,91 +110,100 @@ class ModelKv:
 
         return load_spare
 
-    def _startup_bytes(self) -> int:
-        starting = self._starting + (trio.current_time() < self._asleep_at)
-        return starting * _STARTUP_MEMORY_FACTOR * disk_working_bytes(self._spec)
-
     async def share_with(self, engine: Engine) -> None:
-        """Keep rebalancing the KV budget with ``engine``, which runs from disk, until that engine stops."""
+        """Give ``engine``, which runs from disk, its part of the KV memory until it stops."""
         self._from_disk.append(engine)
+        engine.on_wants_memory(self._divide)
         divided_for: object = None
         try:
             while engine.health().alive:
-                if (usage := self._usage()) != divided_for:
-                    divided_for = usage
+                if (inputs := self._inputs()) != divided_for:
+                    divided_for = inputs
                     self._divide()
                 await tick(REBALANCE_INTERVAL_S)
         finally:
             self._from_disk.remove(engine)
             self._divide()
 
-    def _usage(self) -> object:
+    def _inputs(self) -> object:
         """Return the inputs of `_divide` that change without notice."""
-        engines = filter(None, (self._served.engine, *self._from_disk))
-        return self._startup_bytes(), [(engine, engine.info, _KV_USAGE(engine.health())) for engine in engines]
+        spares = list(map(self._use, self._from_disk))
+        return (
+            self._served.engine,
+            spares,
+            any(each.serves for each in spares) and (self._held_bytes(), self._startup_bytes()),
+        )
+
+    @property
+    def _shared(self) -> SharedKv:
+        own = self._served.engine
+        return SharedKv(
+            spec=self._spec,
+            disk_spec=self._disk_spec,
+            kv_bytes=self._kv_bytes,
+            own=own.info.layers if own else None,
+            sheddable_bytes=own.info.sheddable_bytes if own else 0,
+            kept_tokens=self.kept_tokens,
+            runtime_bytes=disk_working_bytes(self._spec),
+            copies=self._served.copies,
+        )
+
+    def _use(self, engine: Engine) -> SpareUse:
+        health = engine.health()
+        has_requests = health.sessions > 0 and engine in self._served.spares.values()
+        # A new spare first gets its allowance, so that it takes no memory before that has been released.
+        serves = engine in self._granted and (engine.info.needed or health.wants_memory or has_requests)
+        return SpareUse(engine.info.layers, serves, engine.info.copied_bytes)
+
+    def _held_bytes(self) -> int:
+        """Return the memory that the in-memory engine holds, or that is kept for it while it loads."""
+        own = self._served.engine
+        return own.health().kv_held_bytes if own else self._kv_bytes // _LOADING_RESERVE_DIVISOR
+
+    def _startup_bytes(self) -> int:
+        starting = self._starting + (bool(self._from_disk) and trio.current_time() < self._asleep_at)
+        return starting * _STARTUP_MEMORY_FACTOR * disk_working_bytes(self._spec)
 
     def _divide(self) -> None:
-        tokens = self._common_tokens([engine.info.layers for engine in self._from_disk])
-        own_grant, grants = self._grants([self._use(engine, tokens) for engine in self._from_disk], tokens)
-        granted = dict(zip(self._from_disk, grants, strict=True))
-        for engine, grant in granted.items():
-            if engine in self._served.spares.values() and engine.health().kv_used_bytes:
-                occupied_bytes = min(grant.space_bytes or 0, grant.occupied_bytes + self._startup_bytes())
-                granted[engine] = replace(grant, occupied_bytes=occupied_bytes)
+        """Order the releases that the engines' use calls for, and grant the memory that is free."""
+        spares = list(map(self._use, self._from_disk))
+        own_grant, grants = self._shared.divide(spares, self._held_bytes(), self._startup_bytes())
+        wanted = dict(zip(self._from_disk, grants, strict=True))
         if (own := self._served.engine) is not None:
-            granted = {own: own_grant, **granted}
-            # The next rebalancing would be too late, because a pool grows in a fraction of a second.
-            own.on_kv_claim(self._divide)
-        before = self._granted
-        self._granted = granted
-        for engine, grant in granted.items():
-            self._give(engine, grant, before.get(engine))
+            wanted = {own: own_grant, **wanted}
+        self._granted = {engine: grant for engine, grant in self._granted.items() if engine in wanted}
+        growing = {engine: grant for engine, grant in wanted.items() if self._is_growth(engine, grant)}
+        self._unconfirmed += 1  # This keeps a confirmation that comes at once from dividing again.
+        for engine, grant in wanted.items():
+            if engine not in growing:
+                self._give(engine, grant, is_release=True)
+        self._unconfirmed -= 1
+        if not self._unconfirmed:
+            for engine, grant in growing.items():
+                self._give(engine, grant, is_release=False)
 
-    def _give(self, engine: Engine, grant: KvGrant, before: KvGrant | None) -> None:
+    def _is_growth(self, engine: Engine, grant: KvGrant) -> bool:
+        before = self._granted.get(engine, grant)
+        if engine.info.from_disk and grant.spares_serve != before.spares_serve:
+            return grant.spares_serve
+        return grant.most_bytes > before.most_bytes
+
+    def _give(self, engine: Engine, grant: KvGrant, *, is_release: bool) -> None:
+        before = self._granted.get(engine)
+        self._granted[engine] = grant
         if before is None or before.kv_bytes != grant.kv_bytes:
             # Signal the change afterwards, because the node advertises its KV capacity to its peers.
             engine.resize_kv(grant.kv_bytes, then=self._served.changed.emit)
-        if grant != replace(before or KvGrant(0), kv_bytes=grant.kv_bytes):
-            engine.limit_caches(grant.space_bytes, grant.occupied_bytes, grant.reserve)
+        has_limit = grant.space_bytes is not None or (before is not None and before.space_bytes is not None)
+        if has_limit and grant != before:
+            self._unconfirmed += is_release
+            then = self._confirm if is_release else lambda: None
+            engine.limit_caches(grant, then)
 
-    def _common_tokens(self, from_disk: list[LayerRange]) -> int:
-        """Return the length of the longest conversation that all engines could hold, but at least a typical length.
-
-        The budget is divided by the engines' costs at this length. Their ratio at a shorter length can be very
-        different, because boundary logs, sliding windows and recurrent states stop growing.
-        """
-        own = self._served.engine
-        if own is None or not from_disk:
-            return _TYPICAL_TOKENS
-        return self._longest(own.info.layers, tuple(from_disk), self._kv_bytes)
-
-    def _find_longest(self, in_memory: LayerRange, from_disk: tuple[LayerRange, ...], kv_bytes: int) -> int:
-        def total_bytes(tokens: int) -> int:
-            own_bytes = _cost(self._spec, in_memory, tokens)
-            return own_bytes + sum(_cost(self._disk_spec, layers, tokens) for layers in from_disk)
-
-        shared_bytes = kv_bytes - disk_working_bytes(self._spec)
-        return max(_TYPICAL_TOKENS, bisect_right(range(1, self._spec.context + 1), shared_bytes, key=total_bytes))
-
-    def _grants(self, from_disk: list[KvUse], tokens: int) -> tuple[KvGrant, list[KvGrant]]:
-        if not from_disk:
-            return KvGrant(self._kv_bytes), []
-        own = self._served.engine
-        own_use = self._use(own, tokens) if own else KvUse(0, held_bytes=self._kv_bytes // _LOADING_RESERVE_DIVISOR)
-        return divide_kv(self._kv_bytes, own_use, from_disk, disk_working_bytes(self._spec), copies=self._served.copies)
-
-    def _use(self, engine: Engine, tokens: int) -> KvUse:
-        health = engine.health()
-        info = engine.info
-        spec = self._spec_of(engine)
-        state_bytes = states_bytes(spec, info.layers, health.kv_total_bytes)
-        used = health.kv_used_bytes, health.kv_held_bytes
-        is_needed = info.needed or (info.from_disk and health.sessions > 0)
-        return KvUse(_cost(spec, info.layers, tokens), *used, is_needed, state_bytes, health.kv_claimed_bytes)
+    def _confirm(self) -> None:
+        self._unconfirmed -= 1
+        if not self._unconfirmed:
+            self._divide()
 
     def _spec_of(self, engine: Engine) -> ModelSpec:
         return self._disk_spec if engine.info.from_disk else self._spec
-
-
-def _cost(spec: ModelSpec, layers: LayerRange, tokens: int) -> int:
-    return max(1, kv_bytes_for(spec, layers, min(spec.context, tokens)))

@@ -47,6 +47,7 @@ class DeviceForecast:
     draft_mb: float
     tokens: int
     placement: tuple[DeviceShare, ...]
+    kv_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,6 +194,7 @@ def _device_forecast(
         draft_mb=draft_bytes / MB,
         tokens=min(tokens_held(spec, layers, grants.kv_bytes[0]), spec.context) if layers else 0,
         placement=_placement(spec, device, layers) if layers else (),
+        kv_bytes=grants.kv_bytes[0] if layers else 0,
     )
 
 

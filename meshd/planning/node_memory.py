@@ -4,7 +4,7 @@
    the weight budget.
 2. A draft model borrows from the rest of that budget (`draft_size`).
 3. All remaining memory is KV cache (`divide_memory`), so the KV reserve is only a minimum.
-4. A model's spares use part of that model's KV cache memory (`divide_kv`).
+4. A model's spares use part of that model's KV cache memory (`spare_memory.py`).
 
 The capacity includes GPU memory. `GpuLedger` decides how much of it each engine may use.
 """
@@ -25,6 +25,8 @@ from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 # --- models -----------------------------------------------------------------------------------------------------------
 
+# A KV pool exceeds its sessions' needs by at least this factor, even when memory is short.
+MIN_POOL_GROWTH: Final = 1.125
 _LEGACY_KV_RESERVE_FRACTION: Final = 0.2
 _LEGACY_KV_STEP_TOKENS: Final = 256
 
@@ -152,130 +154,6 @@ def draft_size(small: Footprint, most_tokens: int, unused_bytes: int) -> DraftSi
         kv_bytes = kv_bytes_for(spec, spec.whole, context)
         sizes.append(DraftSize(context, kv_bytes, small.size_bytes(spec.whole) + kv_bytes))
     return next((size for size in sizes if size.size_bytes <= unused_bytes), sizes[-1])
-
-
-# --- spares -----------------------------------------------------------------------------------------------------------
-# While the disk-backed engines are on standby, the in-memory engine keeps its full context length. Replicated KV caches
-# use the memory that its ledger does not claim for sessions and active chats, and its other cached prompts are evicted
-# for them. Once a disk-backed engine serves requests, both engines get space for the same number of tokens.
-#
-# The in-memory engine frees memory only gradually. That is fast enough for replicated KV caches, which grow slowly.
-# Weights and KV pools are allocated all at once, so they must exclude the ``occupied_bytes`` that it has not yet freed.
-
-# A KV pool exceeds its sessions' needs by at least this factor, even when memory is short.
-MIN_POOL_GROWTH: Final = 1.125
-# A token's activations in a forward pass take as much memory as this many hidden states (35 were measured).
-WORKING_ROWS: Final = 40
-# An engine that runs layers from disk leaves enough memory free of cached weights for a forward pass of this many
-# tokens. Reallocating a KV cache needs the same amount.
-RESERVED_ROWS: Final = 128
-# While disk-backed engines serve sessions, the in-memory engine keeps space to grow its KV cache by this factor.
-_POOL_GROWTH_FACTOR: Final = 1.5
-# An engine's memory allocation changes in steps of the model's total KV cache memory divided by this number.
-_MEMORY_STEPS: Final = 64
-
-
-@dataclass(frozen=True, slots=True)
-class KvUse:
-    """One engine's use of KV cache memory.
-
-    ``cost`` is the relative size of one conversation in this engine. ``used_bytes`` were granted to its sessions, and
-    ``held_bytes`` also includes its caches. ``needed`` is true for a disk-backed engine that is not on standby, or
-    that has a session. ``state_bytes`` is the recurrent state, which is allocated as soon as the engine wakes.
-    """
-
-    cost: int
-    used_bytes: int = 0
-    held_bytes: int = 0
-    needed: bool = False
-    state_bytes: int = 0
-    claimed_bytes: int = 0  # The engine never lends this part of its memory to a disk-backed engine.
-
-    @property
-    def serves(self) -> bool:
-        return self.needed or self.used_bytes > 0
-
-
-@dataclass(frozen=True, slots=True)
-class CopyReserve:
-    """The memory that an engine keeps free of cached data, so that the node can store replicated KV caches.
-
-    The amount depends on the size of the running sessions. The engine computes it itself, because its KV cache grows as
-    soon as a prompt arrives, before any other component is notified.
-    """
-
-    fixed_bytes: int = 0
-    ratio: float = 0.0  # This many bytes are reserved per byte of session KV cache.
-
-    def beside(self, sessions_bytes: int) -> int:
-        return self.fixed_bytes + int(self.ratio * sessions_bytes) if sessions_bytes else 0
-
-
-NO_RESERVE: Final = CopyReserve()
-
-
-@dataclass(frozen=True, slots=True)
-class KvGrant:
-    """An engine's allocation of its model's KV cache memory.
-
-    Sessions may use ``kv_bytes``, which determines the context length. If ``space_bytes`` is set, the sessions and all
-    evictable data (cached prompts, replicated KV caches and disk-backed weights) must fit into it together. Otherwise
-    ``kv_bytes`` is the only limit.
-    """
-
-    kv_bytes: int
-    space_bytes: int | None = None
-    occupied_bytes: int = 0
-    reserve: CopyReserve = NO_RESERVE
-
-
-def divide_kv(
-    kv_bytes: int, own: KvUse, from_disk: Sequence[KvUse], working_bytes: int, *, copies: bool
-) -> tuple[KvGrant, list[KvGrant]]:
-    """Divide a model's KV cache memory between its in-memory engine (``own``) and its disk-backed engines.
-
-    Each disk-backed engine needs an extra ``working_bytes`` while it is awake. ``copies`` says whether the node stores
-    replicated KV caches.
-    """
-    serving = [use for use in from_disk if use.serves]
-    shared_bytes = max(kv_bytes - working_bytes * max(1, len(serving)), kv_bytes // 2)
-    serving_cost = own.cost + sum(use.cost for use in serving)
-    total_cost = sum(use.cost for use in from_disk)
-    step_bytes = max(1, kv_bytes // _MEMORY_STEPS)
-
-    def share_of(use: KvUse) -> int:
-        return shared_bytes * use.cost // (serving_cost if use.serves else serving_cost + use.cost)
-
-    def margin_of(uses: Sequence[KvUse]) -> int:
-        return step_bytes * len(uses) + max((use.state_bytes for use in uses), default=0)
-
-    if serving:
-        own_bytes = shared_bytes * own.cost // serving_cost
-        # An engine that serves sessions from disk fills all the memory that it is granted with weights, so the
-        # in-memory engine then reserves extra space to grow. That starts only after a session has been restored from
-        # its replicated KV cache.
-        growth = _POOL_GROWTH_FACTOR if any(use.used_bytes for use in serving) else 1
-        claim_bytes = min(own_bytes, int(growth * own.held_bytes))
-        own_grant = KvGrant(own_bytes)
-    else:
-        claim_bytes = max(own.claimed_bytes, min(own.held_bytes, own.used_bytes))
-        keeping = [use for use in from_disk if use.held_bytes]
-        lent_bytes = sum(use.held_bytes for use in keeping) + margin_of(keeping)
-        lent_bytes += -lent_bytes % step_bytes
-        space_bytes = max(claim_bytes - claim_bytes % step_bytes, shared_bytes - lent_bytes)
-        reserve = NO_RESERVE
-        if copies:
-            reserve = CopyReserve(kv_bytes - shared_bytes + margin_of(from_disk), total_cost / max(1, own.cost))
-        own_grant = KvGrant(kv_bytes, space_bytes if lent_bytes else None, reserve=reserve)
-
-    surplus_bytes = max(0, shared_bytes - claim_bytes - sum(map(share_of, serving)))
-    surplus_bytes -= surplus_bytes % step_bytes
-    spaces = [share_of(use) * use.serves + surplus_bytes * use.cost // total_cost for use in from_disk]
-    occupied_bytes = max(0, own.held_bytes + sum(spaces) - shared_bytes)
-    occupied_bytes += -occupied_bytes % step_bytes
-    return own_grant, [
-        KvGrant(share_of(use), space, min(space, occupied_bytes)) for use, space in zip(from_disk, spaces, strict=True)
-    ]
 
 
 # --- GPUs -------------------------------------------------------------------------------------------------------------

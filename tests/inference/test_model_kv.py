@@ -1,31 +1,23 @@
 """A model's KV memory is shared between the node's own layers and those that run from its disk. In virtual time."""
 
-import socket
 from dataclasses import replace
-from types import SimpleNamespace
+from functools import partial
 
 import pytest
 import trio
-import trio.testing
-from hypothesis import given
-from hypothesis import strategies as st
 
 from meshd.inference.engine import Computed, Export, Run
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.model_kv import REBALANCE_INTERVAL_S, ModelKv
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import compute
-from meshd.inference.worker.calls.link import Vitals
-from meshd.inference.worker.calls.rpc import WorkerRpc
-from meshd.inference.worker.client import WorkerEngine
-from meshd.inference.worker.colocated import HostLink
 from meshd.inference.worker.kv.ledger import LIVE_CHAT_TTL_S
 from meshd.models.gguf.architectures import PLANNED_STATES
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.sizes.experts import Experts, with_experts
 from meshd.models.sizes.kv_budget import kv_bytes_for
 from meshd.models.storage.store import LocalModel
-from meshd.planning.node_memory import KvUse, divide_kv
+from meshd.planning.spare_memory import KvGrant
 from meshd.vocabulary import MB, LayerRange
 from tests.chain.replication.rooms import virtual
 
@@ -33,44 +25,6 @@ SPEC = parse_hash_model("hash:8").spec
 FRONT, BACK = LayerRange(0, 4), LayerRange(4, 8)
 KV_BYTES = 1000 * MB
 WORKING_BYTES = 80 * MB
-
-sizes = st.integers(0, KV_BYTES)
-uses = st.builds(KvUse, st.integers(1, 100), st.just(0) | sizes, sizes, st.booleans())
-
-
-@pytest.mark.slow
-@given(uses, st.lists(uses, min_size=1, max_size=3))
-def test_what_sessions_are_granted_fits_the_memory(own, from_disk):
-    own_grant, grants = divide_kv(KV_BYTES, own, from_disk, WORKING_BYTES, copies=True)
-    serving = [grant for grant, use in zip(grants, from_disk, strict=True) if use.serves]
-    assert own_grant.kv_bytes + sum(grant.kv_bytes + WORKING_BYTES for grant in serving) <= KV_BYTES
-    assert serving or own_grant.kv_bytes == KV_BYTES
-    own_sessions_bytes = min(own.used_bytes, own.held_bytes, own_grant.kv_bytes)
-    assert sum(grant.space_bytes for grant in grants) <= max(0, KV_BYTES - WORKING_BYTES - own_sessions_bytes)
-    assert all(grant.space_bytes >= grant.kv_bytes for grant in serving)
-
-
-@given(uses, st.lists(uses, min_size=1, max_size=3))
-def test_weights_and_pools_get_nothing_that_the_own_engine_still_holds(own, from_disk):
-    _, grants = divide_kv(KV_BYTES, own, from_disk, WORKING_BYTES, copies=True)
-    vacant_bytes = sum(grant.space_bytes - grant.occupied_bytes for grant in grants)
-    assert vacant_bytes <= max(0, KV_BYTES - WORKING_BYTES - own.held_bytes)
-
-
-def test_cached_prompts_leave_room_for_the_recurrent_states_of_a_spare_that_has_copies():
-    own_grant, _ = divide_kv(
-        KV_BYTES, KvUse(1, 0, KV_BYTES), [KvUse(1, 0, MB, state_bytes=200 * MB)], WORKING_BYTES, copies=True
-    )
-    assert own_grant.space_bytes < KV_BYTES - WORKING_BYTES - 200 * MB
-
-
-@given(sizes, sizes, sizes)
-def test_a_takeover_costs_no_copy_its_room(used_bytes, held_bytes, copies_bytes):
-    own = KvUse(1, used_bytes, held_bytes)
-    own_grant, (before,) = divide_kv(KV_BYTES, own, [KvUse(1, 0, copies_bytes)], WORKING_BYTES, copies=True)
-    settled = own if own_grant.space_bytes is None else KvUse(1, used_bytes, min(held_bytes, own_grant.space_bytes))
-    _, (after,) = divide_kv(KV_BYTES, settled, [KvUse(1, 0, copies_bytes, needed=True)], WORKING_BYTES, copies=True)
-    assert after.space_bytes >= min(before.space_bytes, copies_bytes) - KV_BYTES // 32
 
 
 @pytest.mark.parametrize(
@@ -130,32 +84,45 @@ async def test_weights_leave_room_for_an_own_engine_that_is_being_loaded():
     async with trio.open_nursery() as nursery:
         nursery.start_soon(memory.share_with, spare)
         await trio.sleep(2 * REBALANCE_INTERVAL_S)
-        assert spare.worker.loop.kept.occupied_bytes >= KV_BYTES // 4
+        assert spare.worker.loop.kept.limit.space_bytes == pytest.approx(KV_BYTES * 3 // 4, abs=1)
         await spare.aclose()
 
 
 @virtual
-async def test_a_spare_gives_up_memory_as_soon_as_the_own_engine_claims_it():
-    daemon, worker = socket.socketpair()
-    vitals = Vitals(float)
-    HostLink(worker, vitals, load=None)  # Its heartbeat thread is not started.
-    rpc = WorkerRpc(trio.SocketStream(trio.socket.from_stdlib_socket(daemon)))
-    own = WorkerEngine(SimpleNamespace(gone=trio.Event()), rpc, HashEngine(SPEC, BACK).info)
-    spare = HashEngine(SPEC, FRONT, disk_bytes_per_s=400 * MB)
-    memory = ModelKv(SPEC, ServedModel(LocalModel(SPEC), engine=own))
+async def test_memory_changes_hands_only_after_its_holder_has_confirmed_the_release(monkeypatch):
+    own, spare = HashEngine(SPEC, BACK), HashEngine(SPEC, FRONT, disk_bytes_per_s=400 * MB)
+    held_back = []
+
+    def hold_back_limits(engine):
+        limit = engine.limit_caches
+        monkeypatch.setattr(
+            engine, "limit_caches", lambda *args, **more: held_back.append(partial(limit, *args, **more))
+        )
+
+    def limits():
+        return [engine.worker.loop.kept.limit.space_bytes for engine in (own, spare)]
+
+    async def deliver_one():
+        await trio.sleep(100 * REBALANCE_INTERVAL_S)
+        assert len(held_back) == 1
+        held_back.pop()()
+        assert sum(limits()) <= KV_BYTES
+
+    memory = ModelKv(SPEC, ServedModel(LocalModel(SPEC), engine=own, copies=True))
     memory.resize(KV_BYTES)
-    with daemon, worker:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(rpc.run)
-            nursery.start_soon(memory.share_with, spare)
-            await trio.testing.wait_all_tasks_blocked()
-            assert spare.worker.loop.kept.space_bytes > 900 * MB
-            began = trio.current_time()
-            vitals.claim(900 * MB)
-            await trio.testing.wait_all_tasks_blocked()
-            assert spare.worker.loop.kept.space_bytes <= 100 * MB
-            assert trio.current_time() == began
-            nursery.cancel_scope.cancel()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(memory.share_with, spare)
+        await trio.sleep(2 * REBALANCE_INTERVAL_S)
+        asleep = limits()
+        assert asleep == [KV_BYTES - KV_BYTES // 32, KV_BYTES // 32]
+        hold_back_limits(own)
+        hold_back_limits(spare)
+        for standing, expected in ((False, [KV_BYTES // 2] * 2), (True, asleep)):
+            spare.stand_by(standing)
+            await deliver_one()
+            await deliver_one()
+            assert limits() == expected
+        nursery.cancel_scope.cancel()
 
 
 @virtual
@@ -166,7 +133,7 @@ async def test_old_prompts_give_way_to_the_room_and_sessions_do_not():
     engine.drop("old", Computed("", bytes(4 * 128), 128, (), ((FRONT, 128),)))
     assert engine.health().kv_held_bytes >= 128 * token_bytes
 
-    engine.limit_caches(100 * token_bytes)
+    engine.limit_caches(KvGrant(0, 100 * token_bytes))
     assert engine.health().kv_held_bytes >= 128 * token_bytes
     await trio.sleep(LIVE_CHAT_TTL_S)
     await compute(engine, run("new", FRONT, 1))
@@ -174,32 +141,6 @@ async def test_old_prompts_give_way_to_the_room_and_sessions_do_not():
     assert engine.health().kv_held_bytes == 96 * token_bytes
     await compute(engine, run("new", FRONT, 900))
     assert engine.health().kv_held_bytes == 900 * token_bytes
-
-
-@pytest.mark.parametrize(
-    ("copies", "idle_s", "held_tokens"),
-    [(True, LIVE_CHAT_TTL_S, 448 + 256), (True, 0, 640 + 256), (False, LIVE_CHAT_TTL_S, 640 + 256)],
-)
-@virtual
-async def test_a_prompt_makes_room_for_its_copy_if_any_at_once_and_a_long_conversation_stays_cached(
-    copies, idle_s, held_tokens
-):
-    token_bytes = kv_bytes_for(SPEC, FRONT, 1)
-    own = HashEngine(SPEC, FRONT)
-    spare = HashEngine(SPEC, BACK, disk_bytes_per_s=400 * MB)
-    memory = ModelKv(SPEC, ServedModel(LocalModel(SPEC), engine=own, copies=copies))
-    memory.resize(1000 * token_bytes)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(memory.share_with, spare)
-        await trio.sleep(REBALANCE_INTERVAL_S / 2)
-        await compute(own, run("old", FRONT, 640))
-        own.drop("old", Computed("", bytes(4 * 640), 640, (), ((FRONT, 640),)))
-        assert own.health().kv_held_bytes >= 640 * token_bytes
-
-        await trio.sleep(idle_s)
-        await compute(own, run("new", FRONT, 256))
-        assert own.health().kv_held_bytes == held_tokens * token_bytes
-        await spare.aclose()
 
 
 @pytest.mark.parametrize(("own", "spare"), [(FRONT, BACK), (BACK, FRONT)])
@@ -222,10 +163,10 @@ async def test_a_spare_gets_memory_for_the_states_that_resident_layers_count_as_
 
 
 @virtual
-async def test_a_spare_gets_its_share_for_a_session_that_still_waits_for_memory(monkeypatch):
+async def test_a_spare_gets_its_share_when_it_asks_for_memory(monkeypatch):
     own = HashEngine(SPEC, BACK)
     spare = HashEngine(SPEC, FRONT, disk_bytes_per_s=400 * MB)
-    waiting = replace(spare.health(), sessions=1)
+    waiting = replace(spare.health(), wants_memory=True)
     monkeypatch.setattr(spare, "health", lambda: waiting)
     memory = ModelKv(SPEC, ServedModel(LocalModel(SPEC), engine=own))
     memory.resize(kv_bytes_for(SPEC, BACK, 2000))
@@ -248,7 +189,9 @@ async def test_a_serving_spare_frees_memory_until_a_new_one_has_gone_to_sleep(mo
     async with trio.open_nursery() as nursery:
         nursery.start_soon(memory.share_with, spare)
         nursery.start_soon(memory.making_space(lambda *_: trio.sleep(3.0)), BACK, 2, None)
-        for wait_s, occupied_bytes in ((2.0, 2 * WORKING_BYTES), (3.0, 2 * WORKING_BYTES), (4.0, 0)):
+        spaces = []
+        for wait_s in (2.0, 3.0, 4.0):
             await trio.sleep(wait_s)
-            assert spare.worker.loop.kept.occupied_bytes == occupied_bytes
+            spaces.append(spare.worker.loop.kept.limit.space_bytes)
+        assert [spaces[-1] - space for space in spaces] == [2 * WORKING_BYTES, 2 * WORKING_BYTES, 0]
         nursery.cancel_scope.cancel()

@@ -22,16 +22,14 @@ from meshd.planning.footprint import Footprint, Sizes
 from meshd.planning.layout import EMPTY, Layout, layout_of
 from meshd.planning.node_memory import (
     GpuLedger,
-    KvUse,
     ModelUse,
     budget_bytes,
-    divide_kv,
     divide_memory,
     draft_size,
 )
 from meshd.planning.room import Room, RoomDevice
 from meshd.planning.spare_plan import SpareNode, plan_spares
-from meshd.vocabulary import MB, Advert, Demand, Offer, Residence, SpareDisk
+from meshd.vocabulary import Advert, Demand, Offer, Residence, SpareDisk
 from tests.planning.generated import GeneratedRoom, generated_room
 
 RECORD = Path(__file__).with_name("recorded_plans.txt")
@@ -106,7 +104,7 @@ def grants(seed: int) -> object:
 
 
 def _grants_of(advert: Advert, room: GeneratedRoom, layout: Layout, random: Random) -> object:
-    """Return what a node gives to KV, to a draft model, to KV beside that, to spares, and of its GPUs."""
+    """Return what a node gives to KV, to a draft model, to KV beside that, and of its GPUs."""
     capacity_mb = advert.capability.capacity_mb
     held = layout.of_node(advert.node_id)
     models = [ModelUse(each, [held[each.spec.digest]] if each.spec.digest in held else []) for each in room.models]
@@ -119,18 +117,7 @@ def _grants_of(advert: Advert, room: GeneratedRoom, layout: Layout, random: Rand
     kind = random.choice(("CUDA", "MTL"))
     gpus = [GpuLimit(f"{kind}{index}", gpu.size_mb) for index, gpu in enumerate(advert.capability.gpus)]
     on_gpus = [[gpu.size_mb for gpu in ledger.grant(spec.digest, gpus, spec, its)] for spec, its in parts]
-    return alone.left_bytes, kv, astuple(draft), beside_draft, [_beside_spares(each, random) for each in kv], on_gpus
-
-
-def _beside_spares(kv_bytes: int, random: Random) -> object:
-    def use() -> KvUse:
-        used_bytes = random.choice((0, kv_bytes // 8))
-        found = KvUse(random.randint(1, 9), used_bytes, used_bytes + random.choice((0, kv_bytes // 5)))
-        # The engine's ledger decides this claim. The record assumes that it allows sessions to grow by an eighth.
-        return replace(found, claimed_bytes=min(found.held_bytes, used_bytes * 9 // 8))
-
-    own, from_disk = divide_kv(kv_bytes, use(), [use() for _ in range(random.randint(1, 2))], 20 * MB, copies=True)
-    return [astuple(grant) for grant in (own, *from_disk)]
+    return alone.left_bytes, kv, astuple(draft), beside_draft, on_gpus
 
 
 def forecasts(seed: int) -> object:

@@ -139,6 +139,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         private_bytes=disk.held_bytes if disk else 0,
         layout=stage.layout,
         snapshot_bytes=sum(size for _, size in stage.sizes(stage.layers)) if stage.layout else 0,
+        sheddable_bytes=stage.sheddable_bytes,
         pairs=stage.pairs,
         warnings=tuple(warnings),
         version=engine_version(),

@@ -28,7 +28,7 @@ from typing import Any, Final
 import numpy as np
 from msgspec import msgpack, structs
 
-from meshd.errors import BadTensor, NeedRows, RangeNotHeld
+from meshd.errors import BadTensor, Conflict, NeedRows, RangeNotHeld
 from meshd.inference.breakpoints import GENERATION_PROMPT_TOKENS
 from meshd.inference.engine import PoolResize
 from meshd.inference.images import joined_at, pass_end, rotary_positions
@@ -54,6 +54,7 @@ from meshd.inference.llama_engine.segment import Segments
 from meshd.inference.llama_engine.settings import SegmentSettings
 from meshd.inference.llama_engine.stage_plan import ComputeMode, plan_stage
 from meshd.inference.llama_engine.variants import load_segment, sessions_for
+from meshd.inference.llama_engine.weights.from_disk.shedding import WeightShedder
 from meshd.inference.llama_engine.weights.from_disk.streamer import WeightStreamer
 from meshd.inference.llama_engine.weights.reader import WeightReader
 from meshd.inference.llama_engine.weights.token_table import TokenTable
@@ -67,7 +68,7 @@ from meshd.models.gguf.architectures import Metadata, architecture_of, row_width
 from meshd.models.gguf.assistant import takes_assistant
 from meshd.models.sizes.kv_budget import kv_bytes_after_states
 from meshd.models.sizes.offload import GpuLimit
-from meshd.planning.node_memory import RESERVED_ROWS, WORKING_ROWS
+from meshd.planning.spare_memory import RESERVED_ROWS, WORKING_ROWS
 from meshd.vocabulary import MB, LayerRange
 
 # On the CPU, prefill uses batches of this many tokens for MoE models and for weights streamed from disk.
@@ -184,6 +185,7 @@ class LlamaStage:
 
         self._reader = WeightReader(folder, () if disk else stored.tensors_of(layers), progress, packed=packed)
         self._backend = CpuBackend(threads)
+        self._shedder = self._new_shedder(folder, threads)
         settings = SegmentSettings(
             folder=folder,
             metadata=facts.values,
@@ -205,6 +207,7 @@ class LlamaStage:
             on_fallback=self._on_fallback,
             packing_threads=max(packing_threads, threads),
             disk=disk,
+            shedder=self._shedder,
         )
         self._segments = Segments(load_segment, plan.edges, settings)
         self._reader.finish(settings.packing_threads)
@@ -221,6 +224,11 @@ class LlamaStage:
         if self.limits_batches and plan.single_rows:
             self.answer_rows = 1
         self._products = DecodeMatmuls(self._matrices, self._backend, exact=self.limits_batches)
+
+    def _new_shedder(self, folder: Path, threads: int) -> WeightShedder | None:
+        if self.kernels and self.disk is None and self.mode.own_graphs and supports(Feature.STREAMING):
+            return WeightShedder(folder, self.kernels, self._backend, threads, self._after_read)
+        return None
 
     def _new_drafter(self, folder: Path, metadata: Metadata, threads: int) -> DraftHead:
         if takes_assistant(metadata):
@@ -320,6 +328,19 @@ class LlamaStage:
         self._weights_space_bytes = memory_bytes
         self._fit_weights()
 
+    @property
+    def sheddable_bytes(self) -> int:
+        return self._shedder.sheddable_bytes if self._shedder and self.batch_invariant else 0
+
+    @property
+    def shed_bytes(self) -> int:
+        return self._shedder.shed_bytes if self._shedder else 0
+
+    def shed_weights(self, size_bytes: int) -> None:
+        if self._shedder and (size_bytes > 0 or self.shed_bytes) and self.batch_invariant:
+            self._products.close()  # A tensor-parallel partner would read the freed weights.
+            self._shedder.shed(size_bytes)
+
     def _before_growth(self) -> None:
         self.before_growth()
         self._fit_weights()
@@ -337,10 +358,14 @@ class LlamaStage:
         """The serialised `DiskNotes` that speed up the stage's next load from disk (`worker.sleep.SleepingStage`)."""
         return msgpack.encode(structs.replace(self.disk.notes, answer_rows=self.answer_rows)) if self.disk else b""
 
+    @property
+    def tokens_in(self) -> Callable[[int], int]:
+        return self.memory.tokens_in
+
     def rest(self) -> bool:
         self.reclaim()
-        self.memory.logs.trim()
-        if self.plan.skips_layers:
+        self.memory.logs.file.trim()
+        if self.plan.skips_layers or self.shed_bytes:
             return False
         for pool in self._segments.pools():
             pool.rest()
@@ -361,6 +386,8 @@ class LlamaStage:
 
     def pair(self, message: Message) -> Message | None:
         """Handle a tensor parallelism request (`worker.stage.PairingStage`)."""
+        if self.shed_bytes:
+            raise Conflict("some of this engine's weights are on disk")
         return self._products.pair(message)
 
     def _matrices(self) -> list[list[Matrix]]:
@@ -456,7 +483,7 @@ class LlamaStage:
     @property
     def _batches_sessions(self) -> bool:
         """Whether a recurrent model may decode one token for each of several sessions in one pass."""
-        runs_in_lockstep = self.plan.own_caches and self.batch_invariant and self.disk is None
+        runs_in_lockstep = self.plan.own_caches and self.batch_invariant and not (self.disk or self.shed_bytes)
         return self.plan.shares_passes or runs_in_lockstep
 
     def _can_batch_all(self, items: Sequence[Item]) -> bool:
@@ -548,9 +575,11 @@ class LlamaStage:
     def close(self) -> None:
         """Free the memory. The stage is unusable afterwards."""
         self._products.close()
-        self.memory.logs.close()
+        self.memory.logs.file.close()
         if self.disk is not None:
             self.disk.cache.close()
+        if self._shedder is not None:
+            self._shedder.close()
         if self.drafter is not None:
             self.drafter.close()
         for segment in self._segments:
@@ -581,6 +610,7 @@ class LlamaStage:
                 rotary=_rotary(items),
                 joined=joined,
                 matmul=self._products.plan(len(rows)) if answers else None,
+                shed_version=self._shedder.version if self._shedder else 0,
                 undoable={
                     item.state.own_sequence(): item.final - 1
                     for item in items

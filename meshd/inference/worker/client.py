@@ -54,7 +54,7 @@ from meshd.links.interface import Message
 from meshd.models.dtypes import WIRE_BYTES
 from meshd.models.sizes.kv_budget import kv_bytes_for
 from meshd.models.sizes.offload import GpuLimit, single_device_placement
-from meshd.planning.node_memory import NO_RESERVE, CopyReserve
+from meshd.planning.spare_memory import KvGrant
 from meshd.system import device
 from meshd.system.process import Child
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId
@@ -116,6 +116,7 @@ class WorkerOptions:
     disk_bytes_per_s: float = 0.0  # If non-zero, the weights stay on a disk of this speed instead of being loaded.
     # When weights are streamed from disk, this fraction of them is expected to miss the in-memory cache for each token.
     missed_share: float = 1.0
+    state_folder: Path | None = None  # Replicated KV caches spill into this folder if the model's cannot take them.
 
 
 def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: WorkerOptions) -> messages.WorkerConfig:
@@ -132,6 +133,7 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
         # `absolute` is used because `resolve` would access the disk and block the event loop.
         folder=str(folder.absolute()),
         layers=layers,
+        state_folder=str(options.state_folder.absolute()) if options.state_folder else "",
         dtype=options.dtype,
         threads=options.threads or options.cores or device.cores(),
         adapts=not options.threads,
@@ -296,11 +298,15 @@ class WorkerClient(ABC):
         if self._last_resize is not None and not self._last_resize.is_set():
             await self._last_resize.wait()
 
-    def limit_caches(self, space_bytes: int | None, occupied_bytes: int = 0, reserve: CopyReserve = NO_RESERVE) -> None:
-        self._notify(messages.LimitCaches(space_bytes, occupied_bytes, reserve))
+    def limit_caches(self, grant: KvGrant, then: Callable[[], None] = lambda: None) -> None:
+        limit = messages.LimitCaches(grant.space_bytes, grant.spares_serve, grant.sheds)
+        try:
+            self._link.call(limit.message(), lambda _reply: then())
+        except MeshdError:  # The worker has exited, which has released its memory.
+            then()
 
-    def on_kv_claim(self, callback: Callable[[], None]) -> None:
-        self._link.on_kv_claim = callback
+    def on_wants_memory(self, callback: Callable[[], None]) -> None:
+        self._link.on_wants_memory = callback
 
     def stand_by(self, standing: bool) -> None:
         if self._info.from_disk and standing == self._info.needed:
@@ -330,7 +336,6 @@ class WorkerEngine(WorkerClient):
         super().__init__(link, info)
         self._child = child
         self._rpc = link
-        self._copied_bytes = 0  # Copied weights count against the KV budget.
         self._closing = False
         self._ended_by_itself = False
 
@@ -379,8 +384,7 @@ class WorkerEngine(WorkerClient):
             child.kill()
             raise
         engine = cls(child, link, _info(spec, config, loaded, generation, options.warnings))
-        engine._copied_bytes = min(loaded.private_bytes, config.private_budget_bytes or 0)
-        if engine._copied_bytes:
+        if engine.info.copied_bytes:
             engine.resize_kv(config.kv_budget_bytes)
         return engine
 
@@ -438,7 +442,7 @@ class WorkerEngine(WorkerClient):
         self._notify(messages.EndBorrow())
 
     def resize_kv(self, kv_bytes: int, then: Callable[[], None] | None = None) -> None:
-        super().resize_kv(max(kv_bytes - self._copied_bytes, kv_bytes // 4), then)
+        super().resize_kv(max(kv_bytes - self._info.copied_bytes, kv_bytes // 4), then)
 
     async def aclose(self) -> None:
         self._ended_by_itself = self.has_crashed
@@ -514,6 +518,8 @@ def _info(
         row_exact=loaded.row_exact,
         snapshot_bytes=loaded.snapshot_bytes,
         layout=loaded.layout,
+        sheddable_bytes=loaded.sheddable_bytes,
+        copied_bytes=min(loaded.private_bytes, config.private_budget_bytes or 0),
         pairs=loaded.pairs,
         pools=loaded.pools,
         version=loaded.version,

@@ -161,7 +161,9 @@ class Loop:
         self._runs: dict[int, _Running] = {}
         self._stateless: deque[WorkerCall] = deque()  # These queued calls have no session.
         self._facts = (config.digest, stage.arith)  # A cached prefix must match this model and arithmetic.
-        pool = stage if isinstance(stage, PooledStage) else None
+        pool = self._pool = stage if isinstance(stage, PooledStage) else None
+        self._limit = messages.LimitCaches(None)
+        self._head_bytes = 0  # The draft head takes this much of the KV memory.
         # The prefix cache is disabled if the stage's states cannot be truncated to a prefix.
         cache_limit = config.prefix_bytes if stage.packs or stage.checkpoints else 0
         self._ledger = KvLedger(config.kv_budget_bytes, cache_limit=cache_limit, pool=pool, borrows=config.from_disk)
@@ -172,8 +174,10 @@ class Loop:
         self._ahead = RunAhead(stage, self._sessions, allowed=may_run_ahead, withdraw=self._withdraw)
         self._copies: replication.WorkerReplication | None = None
         if copying:
-            blocks = kept.blocks if kept else None
-            self._copies = replication.WorkerReplication(cast(CopyingStage, stage), self._sessions, config, blocks)
+            blocks, file = (kept.blocks, kept.file) if kept else (None, None)
+            self._copies = replication.WorkerReplication(
+                cast(CopyingStage, stage), self._sessions, config, blocks=blocks, file=file, on_progress=vitals.advance
+            )
         if isinstance(stage, StreamingStage):
             stage.between_reads = self.export_within_pass
         if kept is not None:
@@ -204,9 +208,9 @@ class Loop:
     @property
     def kept(self) -> RetainedKv:
         """The memory limits and replicated KV that the worker retains while it sleeps with its stage unloaded."""
-        ledger = self._ledger
-        kept = RetainedKv(ledger.budget_bytes, ledger.space_bytes, ledger.occupied_bytes)
+        kept = RetainedKv(self._ledger.budget_bytes, self._limit)
         if self._copies is not None:
+            kept.file = self._copies.file
             kept.blocks = self._copies.store.blocks
             kept.copies = self._copies.store.standing
         return kept
@@ -215,7 +219,7 @@ class Loop:
         """Restore the cache limits and replicated KV that the worker retained while it slept."""
         if self._copies is not None:
             self._copies.store.adopt(kept.copies)
-        self._limit_caches(messages.LimitCaches(kept.space_bytes, kept.occupied_bytes))
+        self._limit_caches(kept.limit)
 
     def receive(self, arrivals: Sequence[WorkerCall | Withdrawn]) -> None:
         """Queue the calls that need computation, and reply to the others at once."""
@@ -254,7 +258,8 @@ class Loop:
     def resize(self, kv_bytes: int) -> int:
         """Change the KV budget, which also covers the draft head, and return its capacity in tokens."""
         if self._head is not None:
-            kv_bytes = self._head.fit(kv_bytes, self._hold)
+            self._head_bytes = kv_bytes - self._head.fit(kv_bytes, self._hold)
+        kv_bytes -= self._head_bytes
         self._ledger.budget_bytes = kv_bytes
         self._ledger.settle()  # Evict first, so that the pools can shrink.
         tokens = self._hold(kv_bytes)
@@ -325,6 +330,10 @@ class Loop:
         if not self._sessions and self._stage.rest():
             while self._ledger.evict_cached():  # The stage has invalidated all cached states.
                 pass
+        if self._copies and self._copies.file:
+            self._copies.file.trim()
+        if self._pool and self._pool.shed_bytes:  # The weights may have been loaded again.
+            self._ledger.settle()
         self._report_gpus()
         used_bytes = self._ledger.total(Use.SESSION)
         if used_bytes < self._most_bytes:
@@ -345,7 +354,10 @@ class Loop:
             system.trim_heap()
         vitals.kv_held = held_bytes
         vitals.kv_kept = self._ledger.kept_bytes
-        vitals.kv_claimed = self._ledger.claimed_bytes
+        vitals.shed = self._pool.shed_bytes if self._pool else 0
+        if self._copies and (file := self._copies.file):
+            vitals.spilled = file.size_bytes
+            vitals.spill_warning = file.warning
         vitals.evicted = self._sessions.evicted
         vitals.draft_warning = self._head.warning if self._head else ""
         vitals.generated(tokens)
@@ -357,10 +369,12 @@ class Loop:
             self._vitals.gpu_warning = self._gpus.warning
 
     def _before_growth(self) -> None:
-        """Evict for the memory that the stage is about to take, and tell the node's other engines to free theirs."""
+        """Free the memory that the stage is about to take."""
         self._ledger.fit_stage()
-        if (claimed_bytes := self._ledger.claimed_bytes) > self._vitals.kv_claimed:
-            self._vitals.claim(claimed_bytes)
+        if self._copies and self._copies.file and self._copies.file.unwritten_bytes:
+            # Blocks take their memory one by one, but a pool of cells takes all at once.
+            is_paged = self._pool is not None and not self._pool.reserved_bytes
+            self._copies.release_memory(self._sessions.unfilled_bytes if is_paged else 0)
 
     def _after_resize(self, resize: PoolResize) -> None:
         self._vitals.resizes = (*self._vitals.resizes, resize)[-_REPORTED_RESIZES:]
@@ -528,6 +542,8 @@ class Loop:
                 return messages.Positions(self.resize(messages.ResizeKv.read_untrusted(message).kv_bytes)).message()
             case messages.LimitCaches.KIND:
                 self._limit_caches(messages.LimitCaches.read_untrusted(message))
+                self._report(0)
+                self._vitals.publish()
             case _:
                 self.stands_by = messages.StandBy.read_untrusted(message).standing
         return None
@@ -542,10 +558,14 @@ class Loop:
             self._ledger.settle()
 
     def _limit_caches(self, limit: messages.LimitCaches) -> None:
-        self._ledger.limit_bytes = limit.space_bytes
-        self._ledger.occupied_bytes = limit.occupied_bytes
-        self._ledger.reserve = limit.reserve
+        """Apply a limit, and return once the memory beyond it has been released."""
+        self._limit = limit
+        self._ledger.limit_bytes = None if limit.space_bytes is None else limit.space_bytes - self._head_bytes
+        self._ledger.sheds = limit.sheds
+        self._ledger.keeps_chats = not self._from_disk and (limit.spares_serve or not limit.sheds)
         self._ledger.settle()
+        if self._copies is not None:
+            self._copies.release_memory()
 
     def _boundary(self, call: WorkerCall) -> None:
         ask = messages.ReadBoundary.read_untrusted(call.message)

@@ -1,8 +1,10 @@
 """Sleep mode for an idle worker that runs from disk: it unloads its stage, and only stores replicated KV.
 
 The compute libraries use most of such a worker's memory, and Python cannot unload them. The worker therefore
-re-executes itself, and passes its state to the new program in a file. This is invisible to the daemon. This module must
-not import numpy.
+re-executes itself, and passes its state to the new program in a file, and its replicated KV in the spill file.
+
+A sleeping worker has only a small allowance of memory. It wakes once the daemon has granted it more, which the node's
+in-memory engine must release first (`model_kv.py`). This module must not import numpy.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ import pickle
 import sys
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol
@@ -21,18 +23,18 @@ from typing import Final, Protocol
 from msgspec import structs
 
 from meshd import system
-from meshd.errors import BadFrame, NeedRows, RangeNotHeld
-from meshd.inference.engine import BeginCopy, Export, ExportSnapshot, MarkCopy, Opening, Restore, Run, StorePiece
+from meshd.errors import NeedRows, RangeNotHeld
+from meshd.inference.engine import BeginCopy, Export, ExportSnapshot, MarkCopy, StorePiece
 from meshd.inference.worker.calls import messages
 from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, pick, to_error_reply
 from meshd.inference.worker.copying_stage import Bytes, StateFormat, StateRows
 from meshd.inference.worker.kv.block_table import BlockStore
 from meshd.inference.worker.kv.ledger import COPIES, KvLedger
+from meshd.inference.worker.kv.records import QUEUE_BYTES, SpillFailed
 from meshd.inference.worker.kv.replication_store import ReplicationStore, StandingCopy
+from meshd.inference.worker.kv.spill_file import SpillFile
 from meshd.links.interface import Message
-from meshd.models.formats.manifest import read_manifest
-from meshd.models.sizes.kv_budget import kv_bytes_for, tokens_held
-from meshd.vocabulary import F16, MB, Q8, LayerRange, SessionId
+from meshd.vocabulary import F16, Q8, LayerRange, SessionId
 
 # The check for NaN reads one float16 value every this many bytes, depending on the KV type. In q8, only the scale of
 # each 34-byte block is a float.
@@ -41,18 +43,13 @@ _HALF_STRIDES: Final = {F16: 2, Q8: 34}
 SLEEP_AFTER_S: Final = 3.0
 # This environment variable passes the state file's descriptor across exec.
 _STATE_FD_VARIABLE: Final = "_MESHD_SLEEPER"
-# The worker re-executes itself only if it holds at most this much replicated KV, because more would take too long to
-# save on a slow disk.
-_MAX_SAVED_KV_BYTES: Final = 256 * MB
+# A sleeping worker waits this long for a disk that is behind, which slows the sender down to its speed.
+_DISK_WAIT_S: Final = 2.0
 # A sleeping worker updates its health counters at least this often.
 _POLL_S: Final = 0.25
 # These calls read a running session. A sleeping worker has none, so it rejects them without waking.
 _NEEDS_A_SESSION: Final = (Export.KIND, ExportSnapshot.KIND, messages.ReadBoundary.KIND)
 _MEMORY_LIMITS: Final = (messages.ResizeKv.KIND, messages.LimitCaches.KIND)
-# A worker wakes once this fraction of the KV memory that it needs is free. The rest allows for the rounding of limits.
-_MIN_FREE_FRACTION: Final = 0.75
-# It waits at most this long, because the in-memory engine cannot free the memory of its running sessions.
-MEMORY_TIMEOUT_S: Final = 10.0
 
 
 def _modified_ns(path: str) -> int | None:
@@ -78,6 +75,11 @@ class SleepingStage(StateFormat, Protocol):
         """Serialised results of this load, which speed up the stage's next load (`WorkerConfig.notes`)."""
         ...
 
+    @property
+    def tokens_in(self) -> Callable[[int], int]:
+        """A function that returns the longest session for a KV budget. It can be pickled, and needs no numpy."""
+        ...
+
     def close(self) -> None: ...
 
 
@@ -89,9 +91,9 @@ class RetainedKv:
     """
 
     kv_bytes: int
-    space_bytes: int
-    occupied_bytes: int
+    limit: messages.LimitCaches
     blocks: BlockStore | None = None
+    file: SpillFile | None = None
     copies: dict[SessionId, StandingCopy] = field(default_factory=dict)
 
 
@@ -139,7 +141,7 @@ class Sleeper:
         self.config = structs.replace(config, notes=stage.notes)
         self.loaded = loaded
         self.kept = kept
-        self._spec = read_manifest(Path(config.folder)).spec
+        self._tokens_in = stage.tokens_in
         sizes = stage.sizes(config.layers) if loaded.layout else []
         self._format = _Format(config.layers, stage.log_bytes, sizes, stage.windows(config.layers), config.kv_type)
         # The worker cannot re-execute itself on Windows, where exec starts a new process.
@@ -155,27 +157,31 @@ class Sleeper:
                 sleeper: Sleeper = pickle.load(file)  # noqa: S301  # This process wrote the unnamed file itself.
             except (pickle.UnpicklingError, AttributeError, ImportError, TypeError) as error:
                 raise SystemExit(f"meshd was replaced while this node ran ({error}); run `meshd restart`") from error
-            for copy, _, _ in sleeper.kept.copies.values():
-                copy.load_blocks(file)
         return sleeper
 
     def sleep(self, link: WorkerLink, vitals: Vitals) -> list[WorkerCall | Withdrawn]:
         """Serve calls until one needs the stage, and return that call and all later arrivals. Raises EOFError."""
         model = f"{self.config.digest} {self.loaded.layout}"
         ledger = KvLedger(self.kept.kv_bytes, borrows=True)
-        store = ReplicationStore(model, self._format, ledger, self.kept.blocks)
+        file = self.kept.file
+        store = ReplicationStore(model, self._format, ledger, self.kept.blocks, file=file, disk_wait_s=_DISK_WAIT_S)
         store.adopt(self.kept.copies)
         while True:
+            if self._may_restart and link.is_quiet:
+                self._restart(link, store)
             vitals.tick += 1
+            vitals.wants_memory = False
             vitals.kv_held = ledger.total(*COPIES)
             vitals.kv_total = self.kept.kv_bytes
-            if self._may_restart and vitals.kv_held <= _MAX_SAVED_KV_BYTES and link.is_quiet:
-                self._restart(link, store)
+            if file is not None:
+                file.trim()
+                vitals.spilled = file.size_bytes
+                vitals.spill_warning = file.warning
             arrivals = link.take(_POLL_S)
             for number, arrival in enumerate(arrivals):
                 self._settle(ledger)
                 if isinstance(arrival, WorkerCall) and not self._answer(arrival, link, store):
-                    later = self._wait_for_memory(arrival.message, arrivals[number + 1 :], link, vitals, store)
+                    later = self._wait_for_memory(arrivals[number + 1 :], link, vitals, store)
                     self.kept.copies = store.standing
                     # Drop the old store's references now. It is part of a reference cycle, which would keep the KV data
                     # alive until the next garbage collection.
@@ -188,50 +194,23 @@ class Sleeper:
                 system.trim_heap()
 
     def _wait_for_memory(
-        self,
-        message: Message,
-        later: list[WorkerCall | Withdrawn],
-        link: WorkerLink,
-        vitals: Vitals,
-        store: ReplicationStore,
+        self, later: list[WorkerCall | Withdrawn], link: WorkerLink, vitals: Vitals, store: ReplicationStore
     ) -> list[WorkerCall | Withdrawn]:
-        """Wait until the in-memory engine has freed the KV memory for ``message``, and return the arrivals after it.
-
-        That engine's pool may fill the whole budget. Waking beside it would then exceed the node's memory.
-        """
-        kept = self.kept
-        tokens = min(self._spec.context, self._tokens_for(message, store))
-        needed_bytes = kv_bytes_for(self._spec, self.config.layers, tokens) if tokens else 0
-        deadline = time.monotonic() + MEMORY_TIMEOUT_S
-        while kept.space_bytes - kept.occupied_bytes < _MIN_FREE_FRACTION * min(needed_bytes, kept.kv_bytes):
-            if time.monotonic() >= deadline:
-                sys.stderr.write(f"layers {self.config.layers} start from disk although their KV memory is in use\n")
-                break
-            vitals.tick += 1
-            vitals.sessions = 1  # Reporting the waiting session makes the daemon shrink the other engine's budget.
-            later = later + link.take(_POLL_S)
+        """Ask the daemon for the memory to wake, wait for it, and return ``later`` with the arrivals since."""
+        vitals.wants_memory = True
+        vitals.publish()
+        while True:
             for call in pick(later, lambda each: each.kind in _MEMORY_LIMITS):
                 self._answer(call, link, store)
-        return later
-
-    def _tokens_for(self, message: Message, store: ReplicationStore) -> int:
-        """Return the length of the session that ``message`` wakes the worker for, or 0 if it needs no new memory."""
-        with contextlib.suppress(BadFrame):  # The worker's loop rejects a malformed call.
-            match message.kind:
-                case Opening.KIND:
-                    return len(Opening.read_untrusted(message).ids) // 4
-                case Run.KIND:
-                    return Run.read_untrusted(message).prompt_len
-                case Restore.KIND:
-                    return Restore.read_untrusted(message).end
-                case messages.StandBy.KIND if not store.copies:
-                    return self._spec.context
-        return 0
+            if self.kept.limit.spares_serve or self.kept.limit.space_bytes is None:
+                return later
+            vitals.tick += 1
+            later = later + link.take(_POLL_S)
 
     def _settle(self, ledger: KvLedger) -> None:
         ledger.now = time.perf_counter()
-        ledger.limit_bytes = self.kept.space_bytes
-        ledger.occupied_bytes = self.kept.occupied_bytes
+        ledger.budget_bytes = self.kept.kv_bytes
+        ledger.limit_bytes = self.kept.limit.space_bytes
         ledger.settle()
 
     def hand_back(self) -> RetainedKv:
@@ -239,7 +218,7 @@ class Sleeper:
         to that KV.
         """
         kept = self.kept
-        self.kept = RetainedKv(kept.kv_bytes, kept.space_bytes, kept.occupied_bytes)
+        self.kept = RetainedKv(kept.kv_bytes, kept.limit)
         return kept
 
     def _answer(self, call: WorkerCall, link: WorkerLink, store: ReplicationStore) -> bool:
@@ -269,11 +248,12 @@ class Sleeper:
                 store.end(end.session, keep=end.keep)
             case messages.ResizeKv.KIND:
                 self.kept.kv_bytes = messages.ResizeKv.read_untrusted(message).kv_bytes
-                return messages.Positions(tokens_held(self._spec, self.config.layers, self.kept.kv_bytes)).message()
+                return messages.Positions(self._tokens_in(self.kept.kv_bytes)).message()
             case messages.LimitCaches.KIND:
-                limit = messages.LimitCaches.read_untrusted(message)
-                self.kept.space_bytes = self.kept.kv_bytes if limit.space_bytes is None else limit.space_bytes
-                self.kept.occupied_bytes = limit.occupied_bytes
+                self.kept.limit = messages.LimitCaches.read_untrusted(message)
+                self._settle(store.ledger)
+                if self.kept.file is not None:
+                    self.kept.file.release_memory(QUEUE_BYTES, _DISK_WAIT_S)
             case messages.StandBy.KIND if messages.StandBy.read_untrusted(message).standing:
                 pass
             case messages.DropSession.KIND:
@@ -289,15 +269,24 @@ class Sleeper:
 
         This returns only on failure, such as a full disk. The libraries then stay loaded.
         """
-        self._may_restart = False
+        spill_file = self.kept.file
         # After an upgrade, the new program might understand neither the state file nor the running daemon.
-        if any(_modified_ns(path) != loaded_ns for path, loaded_ns in _LOADED_FILES.items()):
+        self._may_restart = all(_modified_ns(path) == loaded_ns for path, loaded_ns in _LOADED_FILES.items())
+        try:
+            if self._may_restart and spill_file is not None:
+                store.spill_all()
+                spill_file.flush(0, _DISK_WAIT_S)
+        except SpillFailed:  # The restart is tried again, because the caches expire and the disk may recover.
             return
+        if not self._may_restart:
+            return
+        self._may_restart = False
         self.kept.copies = store.standing
-        with contextlib.suppress(OSError), tempfile.TemporaryFile(dir=self.config.folder) as file:
+        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+            file = stack.enter_context(tempfile.TemporaryFile(dir=self.config.state_folder or self.config.folder))
+            if spill_file is not None:
+                stack.enter_context(spill_file.inheritable())
             pickle.dump(self, file, pickle.HIGHEST_PROTOCOL)
-            for copy in store.copies.values():
-                copy.save_blocks(file)
             file.seek(0)
             os.set_inheritable(file.fileno(), True)
             with link.silenced():

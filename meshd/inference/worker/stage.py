@@ -220,6 +220,17 @@ class PooledStage(Protocol):
         Weights streamed from disk may be cached in the part of ``memory_bytes`` that the KV states do not use.
         """
 
+    @property
+    def shed_bytes(self) -> int:
+        """The bytes of the weights that are not in memory now, because of `shed_weights`."""
+        ...
+
+    def shed_weights(self, size_bytes: int) -> None:
+        """Free ``size_bytes`` by streaming weights from disk, and begin to load again those that are no longer needed.
+
+        This must not be called during a step.
+        """
+
     def expect(self, layers: LayerRange, tokens: int) -> None:
         """Grow the pool in advance for a session of ``tokens``. Raises Busy."""
 

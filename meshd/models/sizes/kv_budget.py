@@ -8,7 +8,7 @@ ones. If layers differ, as in hybrid models, the average is used, and the loaded
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final
 
@@ -104,6 +104,14 @@ def with_kv_type(spec: ModelSpec, kv_type: str) -> ModelSpec:
         return spec
     planned = spec if isinstance(spec, PlannedSpec) else PlannedSpec(**spec_fields(spec))
     return replace(planned, kv_type=kv_type)
+
+
+def spec_from_disk(spec: ModelSpec, surveyed_states: Sequence[int]) -> ModelSpec:
+    """Return the spec for an engine that runs from disk, given the recurrent states that ``spec`` counts as weights.
+
+    Such an engine has no budget for weights, so its states take KV memory.
+    """
+    return with_kv_type(RecurrentSpec.of(spec, surveyed_states), kv_type_of(spec)) if any(surveyed_states) else spec
 
 
 def in_kv_type(spec: ModelSpec, f16_bytes: int) -> int:
@@ -211,6 +219,11 @@ def kv_bytes_after_states(kv_bytes: int, taken_bytes: int) -> int:
     return max(kv_bytes - taken_bytes, kv_bytes // 4)
 
 
+def session_tokens(cost: TokenCost, taken_bytes: int, kv_bytes: int) -> int:
+    """Return the longest session of a GGUF model that fits in ``kv_bytes``, of which recurrent states take ``taken_bytes``."""
+    return max(0, cost.cells_in(kv_bytes_after_states(kv_bytes, taken_bytes)) - RESERVED_CELLS)
+
+
 def states_bytes(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
     """Return the total bytes of all sessions' recurrent states in ``layers``, under a KV budget of ``kv_bytes``."""
     state = sum(spec.state_bytes[layers.start : layers.end]) if isinstance(spec, RecurrentSpec) else 0
@@ -220,8 +233,8 @@ def states_bytes(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
 def tokens_held(spec: ModelSpec, layers: LayerRange, kv_bytes: int, *, bounded_log: bool = True) -> int:
     """Return the longest session, in tokens, that fits in ``kv_bytes``. It may exceed the model's context length."""
     if spec.dtype in GGUF:
-        left_bytes = kv_bytes_after_states(kv_bytes, states_bytes(spec, layers, kv_bytes))
-        return max(0, token_cost(spec, layers, bounded_log=bounded_log).cells_in(left_bytes) - RESERVED_CELLS)
+        cost = token_cost(spec, layers, bounded_log=bounded_log)
+        return session_tokens(cost, states_bytes(spec, layers, kv_bytes), kv_bytes)
     tokens = max(0, kv_bytes) // token_bytes(spec, layers)
     return tokens - tokens % _BUFFER_ALIGNMENT if spec.dtype in SAFETENSORS else tokens
 

@@ -1,7 +1,5 @@
 """The block store against a model in plain dictionaries: no block is leaked, freed twice, or seen by another owner."""
 
-import io
-import pickle
 from random import Random
 
 import pytest
@@ -10,12 +8,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from meshd.errors import Busy
-from meshd.inference.worker.copying_stage import StateRows
 from meshd.inference.worker.kv.block_pool import BLOCK_TOKENS, BlockPool, Heads
-from meshd.inference.worker.kv.block_table import BlockStore, BlockTable
+from meshd.inference.worker.kv.block_table import BlockTable
 from meshd.inference.worker.kv.positions import PositionSet
-from meshd.inference.worker.kv.replicated_cache import ReplicatedCache, ReplicatedLayer
-from meshd.vocabulary import LayerRange
 
 # These are keys and values of different sizes, as in MiMo, and a latent cache with one head.
 SHAPES = {0: (Heads(2, 96), Heads(2, 68)), 1: (Heads(1, 100),), 2: (Heads(3, 68), Heads(3, 68))}
@@ -128,25 +123,3 @@ def test_a_block_that_cannot_be_committed_is_not_leaked(monkeypatch):
         pool.allocate()
     del raised
     assert not len(pool)
-
-
-def test_a_replicated_cache_outlasts_the_restart_of_a_sleeping_worker():
-    layers = LayerRange(0, 3)
-    copy = ReplicatedCache(BlockStore.of(SHAPES, frozenset({2})), {0: ReplicatedLayer(0, 0), 1: ReplicatedLayer(0, 0)})
-    copy.layers[2] = ReplicatedLayer(0, 0, span=16)
-    planes = [memoryview(Random(layer).randbytes(700 * copy.store.pools[layer].widths[layer])) for layer in range(3)]
-    copy.append(layers, StateRows(0, 700, planes))
-    copy.slide()
-
-    file = io.BytesIO()
-    pickle.dump(copy, file)
-    assert file.tell() < 2000
-    copy.save_blocks(file)
-    file.seek(0)
-    loaded = pickle.load(file)
-    loaded.load_blocks(file)
-
-    before, after = ([(rows.start, *rows.planes) for rows in each.rows(layers, 0, 700)] for each in (copy, loaded))
-    assert before == after
-    assert b"".join(rows[1] for rows in after) == planes[0]
-    assert loaded.nbytes == copy.nbytes < sum(map(len, planes))

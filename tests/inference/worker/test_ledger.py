@@ -12,139 +12,9 @@ from meshd.errors import Busy, NeedRows
 from meshd.inference.engine import BeginCopy, StorePiece
 from meshd.inference.prefix import Prefix, prompt_prefix
 from meshd.inference.schedule import Schedule
-from meshd.inference.worker.kv.ledger import CACHED, COPIES, LIVE_CHAT_TTL_S, LIVE_CHATS, Account, KvLedger, Use
-from meshd.inference.worker.kv.replication_store import ReplicationStore
-from meshd.inference.worker.kv.sessions import Sessions
-from meshd.planning.node_memory import CopyReserve
-from meshd.vocabulary import LayerRange
+from meshd.inference.worker.kv.ledger import CACHED, COPIES, LIVE_CHAT_TTL_S, LIVE_CHATS, Account, Use
 from tests.chain.replication.faults import sealed
-
-LAYER = LayerRange(0, 1)
-BUDGET = 20_000
-ANSWER = 20
-TEXTS = [Random(chat).randbytes(4 * BUDGET) for chat in range(30)]
-
-
-class Plain:
-    """A byte for each token."""
-
-    have = 0
-
-    @property
-    def nbytes(self):
-        return self.have
-
-    def bytes_for(self, tokens):
-        return tokens
-
-    def reserve(self, tokens):
-        pass
-
-    def truncate(self, n):
-        self.have = min(self.have, n)
-
-    def copy_from(self, source, tokens):
-        self.have = source.have
-        self.truncate(tokens)
-
-
-class Sharing(Plain):
-    def bytes_beside(self, tokens, more):
-        return self.have - tokens
-
-
-class Recurrent(Sharing):
-    def truncate(self, n):
-        self.have = self.have if n >= self.have else n - n % 500
-
-
-class Form:
-    layers = LAYER
-    log_bytes = 0
-
-    def sizes(self, layers):
-        return [(1, 0)]
-
-    def windows(self, layers):
-        return {}
-
-    def is_finite(self, rows):
-        return True
-
-
-class Pool:
-    """A stage with blocks. With ``cells``, it also has a pool for running sessions that is resized like llama.cpp's."""
-
-    blocks = None
-    after_resize = None
-    fixed_bytes = 0
-    checkpoint_bytes = 0
-    checkpoint_places = None
-
-    def __init__(self, *, cells):
-        self.cells = cells
-        self.reserved_bytes = 0
-        self.resizes = 0
-        self.spare_bytes = BUDGET
-        self.ledger = None
-
-    def limit_caches(self, spare_bytes, _memory_bytes):
-        self.spare_bytes = spare_bytes
-
-    def reclaim(self):
-        pass
-
-    def fill(self):
-        needed = self.ledger.total(Use.SESSION)
-        if self.cells and needed > self.reserved_bytes:
-            self.reserved_bytes = min(BUDGET, max(needed, min(3 * needed // 2, self.reserved_bytes + self.spare_bytes)))
-            self.resizes += 1
-            self.ledger.fit_stage()
-
-    def shrink(self):
-        assert not self.ledger.total(Use.SESSION), "an answer would pause"
-        if self.spare_bytes <= 0:
-            self.reserved_bytes = 0
-            self.resizes += 1
-
-
-class Node:
-    def __init__(self, state=Sharing, *, pooled=True, cells=False, **ledger):
-        self.pool = Pool(cells=cells)
-        self.ledger = self.pool.ledger = KvLedger(BUDGET, pool=self.pool if pooled else None, **ledger)
-        self.sessions = Sessions(self.ledger, new=lambda _: state(), ttl_s=4 * LIVE_CHAT_TTL_S)
-        self.store = ReplicationStore("m", Form(), self.ledger)
-        self.now = 0.0
-
-    def begin(self, chat, tokens):
-        self.now += 1.0
-        prompt = prompt_prefix((), TEXTS[chat][: 4 * tokens])
-        prompt = Prefix((), prompt.ids, prompt.schedule, row_exact=True)
-        reuse = self.sessions.begin(str(chat), LAYER, prompt, most=tokens - 1, tokens=tokens + ANSWER, now=self.now)
-        n = tokens + ANSWER - reuse.have
-        found = self.sessions.open(str(chat), LAYER, start=reuse.have, n=n, reserve_tokens=0, now=self.now)
-        self.pool.fill()
-        found.state.have = tokens + ANSWER
-        self.sessions.touch(str(chat), LAYER, self.now)
-        return reuse
-
-    def end(self, chat):
-        have = found.state.have if (found := self.sessions.get(str(chat), LAYER)) else ANSWER
-        self.sessions.drop(
-            str(chat), {LAYER: Prefix((), TEXTS[chat][: 4 * have], Schedule(have - ANSWER), row_exact=True)}
-        )
-
-    def turn(self, chat, tokens):
-        reuse = self.begin(chat, tokens)
-        self.end(chat)
-        return reuse
-
-    def copy(self, name, tokens):
-        self.ledger.now = self.now
-        have = self.store.begin(BeginCopy(name, LAYER))
-        self.store.store_untrusted(
-            StorePiece(name, LAYER, have, sealed(["m", name, [0, 1], [have, tokens, [bytes(tokens)]]]))
-        )
+from tests.inference.worker.nodes import ANSWER, BUDGET, LAYER, TEXTS, Node, Plain, Pool, Recurrent, Sharing
 
 
 def reused_share(node, chats, share, *, after_turn=lambda _tokens: None):
@@ -389,14 +259,33 @@ def test_a_pool_gives_memory_to_a_spare_only_between_answers():
     assert node.turn(1, 130).have == 120
 
 
-@pytest.mark.parametrize(("fixed_bytes", "copy_fits"), [(BUDGET // 5, True), (BUDGET // 2, False)])
-def test_a_spare_gets_the_memory_of_old_prompts_and_of_no_live_chat(fixed_bytes, copy_fits):
+def test_weights_are_shed_for_sessions_and_live_chats_but_not_for_old_prompts():
     node = Node()
     node.turn(9, 3000)
     node.now += LIVE_CHAT_TTL_S
-    node.ledger.reserve = CopyReserve(fixed_bytes, 1.0)
-    assert reused_share(node, 3, 0.6) == 1.0
-    assert (node.turn(9, 3030).have == 0) == copy_fits
+    node.turn(0, 5000)
+    node.begin(1, 8000)
+    node.ledger.limit_bytes = -1000
+    node.ledger.sheds = True
+    node.ledger.settle()
+    assert node.pool.shed_bytes == 1000 + 5020 + 8020
+    assert [node.turn(chat, 3030).have for chat in (9, 0)] == [0, 3029]
+    node.ledger.limit_bytes = None
+    node.ledger.sheds = False
+    node.ledger.settle()
+    assert not node.pool.shed_bytes
+
+
+def test_without_a_spare_only_a_running_or_the_latest_chat_sheds_weights():
+    node = Node()
+    node.ledger.limit_bytes = 6000
+    node.ledger.sheds = True
+    node.ledger.keeps_chats = False
+    node.turn(0, 10_000)
+    assert node.turn(0, 10_100).have == 10_020
+    assert node.pool.shed_bytes == 10_120 - 6000
+    node.begin(1, 1000)
+    assert not node.pool.shed_bytes
 
 
 def test_a_takeover_gives_up_an_old_copy_before_a_live_chat():
@@ -521,20 +410,11 @@ def booked(node, use, size_bytes):
     node.ledger.settle()
 
 
-def test_running_sessions_claim_their_memory_from_a_spare_and_old_prompts_do_not():
-    node = Node()
-    node.ledger.reserve = CopyReserve(BUDGET // 10, 1.0)
-    node.turn(0, BUDGET // 2)
-    node.now += LIVE_CHAT_TTL_S
-    node.begin(1, BUDGET // 8)
-    assert BUDGET // 8 < node.ledger.claimed_bytes < BUDGET // 3 < node.ledger.held_bytes
-
-
 def test_a_restored_cache_gives_way_to_a_spare_that_starts_during_its_session():
     node = Node()
     node.begin(0, BUDGET // 3)
     booked(node, Use.RESTORED_COPY, BUDGET // 3)
     assert node.ledger.total(Use.RESTORED_COPY)
-    node.ledger.reserve = CopyReserve(BUDGET // 10, 1.0)
+    node.ledger.limit_bytes = BUDGET // 2
     node.ledger.settle()
     assert not node.ledger.total(Use.RESTORED_COPY)

@@ -13,7 +13,7 @@ def test_it_executes_only_the_code_that_it_started_with(tmp_path, monkeypatch, i
     monkeypatch.setattr(os, "execve", Mock())
     monkeypatch.setattr(sleep, "pickle", Mock())
     monkeypatch.setattr(sleep, "_LOADED_FILES", {sleep.__file__: sleep._LOADED_FILES[sleep.__file__] - is_replaced})
-    sleep.Sleeper._restart(Mock(config=Mock(folder=tmp_path)), MagicMock(), Mock(copies={}))
+    sleep.Sleeper._restart(Mock(config=Mock(state_folder=tmp_path), kept=Mock(file=None)), MagicMock(), Mock(copies={}))
     assert os.execve.called is not is_replaced
 
 

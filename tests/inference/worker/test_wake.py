@@ -1,4 +1,4 @@
-"""A sleeping spare wakes only after the node's in-memory engine has freed the KV memory that it needs."""
+"""A sleeping spare wakes only after the daemon has granted it the memory."""
 
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -28,19 +28,17 @@ def opening(tokens):
 
 
 @pytest.fixture
-def wake(monkeypatch):
+def wake():
     """Deliver one arrival a second to a sleeping worker, and return when it woke and what it left for its loop."""
 
-    def run(free_bytes, *arrivals):
+    def run(limit, *arrivals):
         seen = SimpleNamespace(seconds=0, vitals=Vitals(float))
 
         def take(_timeout_s):
             seen.seconds += 1
             return list(arrivals[seen.seconds - 1 :][:1])
 
-        monkeypatch.setattr(sleep, "time", Mock(monotonic=lambda: seen.seconds, perf_counter=float))
-        monkeypatch.setattr(sleep, "read_manifest", lambda _folder: SimpleNamespace(spec=SPEC))
-        kept = sleep.RetainedKv(BUDGET, free_bytes, 0, {})
+        kept = sleep.RetainedKv(BUDGET, limit)
         sleeper = sleep.Sleeper(Mock(windows=lambda _layers: {}), WorkerConfig("", LAYERS), Mock(layout=""), kept)
         seen.left = sleeper.sleep(Mock(take=take, is_quiet=False), seen.vitals)
         return seen
@@ -55,24 +53,19 @@ def wake(monkeypatch):
         Run("s", LAYERS, 0, 1, 0, TOKENS, bytes(4)),
         Restore("s", LAYERS, "s", 0, TOKENS, TOKENS, TOKENS),
         StandBy(standing=False),
+        Forward(LAYERS, 1, bytes(4)),
     ],
 )
-def test_it_reports_its_session_and_wakes_once_the_memory_is_free(wake, first):
-    granted = call(LimitCaches(BUDGET, occupied_bytes=BUDGET))
-    freed = call(LimitCaches(BUDGET))
-    seen = wake(BUDGET // 10, call(first), granted, Withdrawn(7), call(opening(1)), freed)
-    assert seen.vitals.sessions == 1
-    assert seen.seconds == 5
-    assert seen.left == [call(first), Withdrawn(7), call(opening(1))]
+def test_it_asks_for_memory_and_waits_until_it_is_granted(wake, first):
+    allowance = LimitCaches(BUDGET // 10)
+    granted = call(LimitCaches(BUDGET, spares_serve=True))
+    nothing = [Withdrawn(7)] * 100
+    seen = wake(allowance, call(first), call(allowance), *nothing, call(opening(1)), granted)
+    assert seen.vitals.wants_memory
+    assert seen.seconds == 104
+    assert seen.left == [call(first), *nothing, call(opening(1))]
 
 
-@pytest.mark.parametrize(("free_bytes", "first"), [(BUDGET // 2, opening(64)), (0, Forward(LAYERS, 1, bytes(4)))])
-def test_a_call_that_fits_takes_no_memory_from_the_other_engine(wake, free_bytes, first):
-    seen = wake(free_bytes, call(first))
-    assert (seen.seconds, seen.vitals.sessions) == (1, 0)
-
-
-def test_it_wakes_with_a_warning_if_the_memory_stays_in_use(wake, capsys):
-    seen = wake(0, call(opening(TOKENS)))
-    assert seen.seconds == 1 + sleep.MEMORY_TIMEOUT_S
-    assert "KV memory is in use" in capsys.readouterr().err
+@pytest.mark.parametrize("limit", [LimitCaches(None), LimitCaches(BUDGET, spares_serve=True)])
+def test_it_wakes_at_once_if_it_has_the_memory(wake, limit):
+    assert wake(limit, call(opening(TOKENS))).seconds == 1

@@ -5,7 +5,8 @@ of a stage share a fixed amount of RAM for their rows. When that is full, a bloc
 
 1. Rows are dropped if the later stages have replicated their KV caches beyond them, because a single failure then
    never replays them.
-2. Otherwise the oldest rows move to a temporary file. If the disk cannot take them, they are dropped with a warning.
+2. Otherwise the oldest rows move to a spill file (`worker/kv/spill_file.py`). If the disk cannot take them, they
+   are dropped with a warning.
 
 Dropping rows costs time but never changes a token: if they are requested, the stage recomputes them
 (`chain/relay/hop.py`). The module is single-threaded.
@@ -13,40 +14,34 @@ Dropping rows costs time but never changes a token: if they are requested, the s
 
 from __future__ import annotations
 
-import errno
 import itertools
-import logging
-import shutil
-import tempfile
-import zlib
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Final
+from typing import Final
 from weakref import WeakValueDictionary
 
 import numpy as np
 
 from meshd.inference.breakpoints import TURN_BREAKPOINT_TOLERANCE, turn_breakpoint
+from meshd.inference.worker.kv.records import QUEUE_BYTES, SpillFailed, SpillRecord, read_all
+from meshd.inference.worker.kv.spill_file import SpillFile
 from meshd.inference.worker.stage import Array
-from meshd.vocabulary import MB
 
 BLOCK_ROWS: Final = 64  # Rows are allocated, shared and evicted in blocks of this many tokens.
-_MIN_FREE_DISK_BYTES: Final = 1024 * MB  # The temporary file grows only while the disk has this much free space.
-
-_log = logging.getLogger(__name__)
+_DISK_WAIT_S: Final = 1.0  # A pass waits this long for a disk that is behind, before it drops rows.
 
 
 @dataclass(eq=False)
 class _Block:
     """`BLOCK_ROWS` consecutive rows, of which those with an index in ``valid`` have been written.
 
-    They are in RAM (``rows``) or in the temporary file (``slot``). If both are None, they have been dropped.
+    They are in RAM (``rows``) or in the spill file (``record``). If both are None, they have been dropped.
     """
 
     rows: Array | None
     valid: range = range(0)
-    slot: int | None = None
-    checksum: int = 0
+    record: SpillRecord | None = None
     is_shared: bool = False  # Several sessions refer to the block, so it must be copied before a write.
     is_droppable: bool = False
 
@@ -61,20 +56,13 @@ class LogStore:
         self.width = row_bytes // np.dtype(np.float32).itemsize
         self._block_bytes = BLOCK_ROWS * row_bytes
         self._max_blocks = max(1, max_bytes // self._block_bytes)
-        self._folder = folder
+        self.file = SpillFile([folder], "hidden states")
         self._serials = itertools.count()
         self._in_ram = WeakValueDictionary[int, _Block]()  # The keys are serial numbers, so the oldest block is first.
-        self._on_disk = WeakValueDictionary[int, _Block]()  # The keys are slots of the temporary file.
-        self._file: IO[bytes] | None = None
-        self._has_warned = False
 
     @property
     def ram_bytes(self) -> int:
         return len(self._in_ram) * self._block_bytes
-
-    @property
-    def disk_bytes(self) -> int:
-        return len(self._on_disk) * self._block_bytes
 
     def allocate(self) -> tuple[_Block, Array]:
         """Return an empty block and its buffer, evicting another block if the RAM is full."""
@@ -87,64 +75,28 @@ class LogStore:
 
     def load(self, block: _Block) -> Array | None:
         """Return a block's rows, or None if they were dropped or cannot be read back."""
-        if block.slot is None or self._file is None:
+        if block.record is None:
             return block.rows
         try:
-            self._file.seek(block.slot * self._block_bytes)
-            data = self._file.read(self._block_bytes)
-        except OSError as error:
-            self._warn(str(error))
-            return None
-        if zlib.crc32(data) != block.checksum:
-            self._warn("the disk returned corrupted data")
+            (data,) = read_all([block.record])
+        except SpillFailed:
+            block.record = None
             return None
         return np.frombuffer(data, np.float32).reshape(BLOCK_ROWS, self.width)
 
     def release(self, block: _Block) -> None:
         """Allow a block to be dropped. It leaves the disk at once, and stays in RAM until the space is needed."""
         block.is_droppable = True
-        if block.slot is not None:
-            del self._on_disk[block.slot]
-            block.slot = None
-
-    def trim(self) -> None:
-        """Delete the temporary file if no block is left in it."""
-        if not self._on_disk:
-            self.close()
-
-    def close(self) -> None:
-        """Delete the temporary file."""
-        if self._file is not None:
-            self._file.close()
-            self._file = None
+        block.record = None
 
     def _evict(self) -> None:
         serial, block = min(self._in_ram.items(), key=lambda entry: not entry[1].is_droppable)
         if block.rows is not None and not block.is_droppable:
-            try:
-                self._spill(block, block.rows.data.cast("B"))
-            except OSError as error:
-                self._warn(str(error))
+            with suppress(SpillFailed):  # The file has logged a warning.
+                self.file.flush(QUEUE_BYTES, _DISK_WAIT_S)
+                block.record = self.file.add(block.rows.tobytes, self._block_bytes)
         block.rows = None
         del self._in_ram[serial]
-
-    def _spill(self, block: _Block, data: memoryview) -> None:
-        if shutil.disk_usage(self._folder).free < _MIN_FREE_DISK_BYTES:
-            raise OSError(errno.ENOSPC, "the disk is almost full")
-        if self._file is None:
-            self._file = tempfile.TemporaryFile(dir=self._folder, buffering=0)  # noqa: SIM115  # `close` closes it.
-        slot = next(slot for slot in itertools.count() if slot not in self._on_disk)
-        self._file.seek(slot * self._block_bytes)
-        if self._file.write(data) != len(data):
-            raise OSError(errno.ENOSPC, "the disk is full")
-        block.slot = slot
-        block.checksum = zlib.crc32(data)
-        self._on_disk[slot] = block
-
-    def _warn(self, cause: str) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            _log.warning("cannot keep hidden states in %s (%s): a failover may recompute them", self._folder, cause)
 
 
 class BoundaryLog:

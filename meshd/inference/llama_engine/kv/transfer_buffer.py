@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import tempfile
-import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import IO
 
 from meshd.errors import Busy, EngineFailed
+from meshd.inference.worker.kv.records import SpillFailed, SpillRecord, read_all, spilled
+from meshd.inference.worker.kv.spill_file import SpillFile
 from meshd.system import device
 
 
@@ -23,34 +22,29 @@ def fits_in_ram(size_bytes: int) -> bool:
 def buffered(chunks: Iterable[bytes], folder: Path, *, in_ram: bool) -> Iterator[Iterator[bytes]]:
     """Store all ``chunks``, and yield an iterator that returns each of them once.
 
-    Unless ``in_ram`` is set, they are stored in an unnamed file in ``folder``. Raises Busy if that fails.
+    Unless ``in_ram`` is set, they are stored in a spill file in ``folder``. Raises Busy if that fails.
     """
     if in_ram:
         queue = deque(chunks)
         yield (queue.popleft() for _ in range(len(queue)))
         return
-    with contextlib.ExitStack() as stack:
+    with contextlib.closing(SpillFile([folder], "sessions", is_optional=False)) as file:
+        records = []
         try:
-            file = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115  # `_close` closes the file.
-            stack.callback(_close, file)
-            written = [(file.write(chunk), zlib.crc32(chunk)) for chunk in chunks]
-            file.seek(0)
-        except OSError as error:
+            for chunk in chunks:
+                records.append(spilled(chunk, file))
+                file.flush(0, None)
+                file.check(0)
+        except SpillFailed as error:
             raise Busy(
-                f"full: memory is too short to move the KV cache, and {folder} takes no temporary file"
-                f" ({error.strerror})"
+                f"full: memory is too short to move the KV cache, and {folder} takes no temporary file ({error})"
             ) from error
-        yield (_read(file, size, checksum) for size, checksum in written)
+        yield _read(records)
 
 
-def _read(file: IO[bytes], size: int, checksum: int) -> bytes:
-    chunk = file.read(size)
-    if zlib.crc32(chunk) != checksum:
-        raise EngineFailed("the sessions are lost: their KV cache was corrupted on the disk")
-    return chunk
-
-
-def _close(file: IO[bytes]) -> None:
-    """Close a temporary file and ignore errors. On a full disk, the final flush fails too."""
-    with contextlib.suppress(OSError):
-        file.close()
+def _read(records: Iterable[SpillRecord]) -> Iterator[bytes]:
+    try:
+        for record in records:
+            yield from read_all([record])
+    except SpillFailed as error:
+        raise EngineFailed(f"the sessions are lost: {error}") from error

@@ -244,7 +244,10 @@ class Vitals:
         self.kv_total = 0
         self.kv_held = 0
         self.kv_kept = 0
-        self.kv_claimed = 0
+        self.wants_memory = False
+        self.shed = 0
+        self.spilled = 0
+        self.spill_warning = ""
         self.tokens_per_s = 0.0
         self.runs = 0
         self.rows = 0
@@ -269,9 +272,8 @@ class Vitals:
         """Record the end of a computation and its duration."""
         self.computed_s, self._busy_since = self._clock() - (self._busy_since or 0.0), None
 
-    def claim(self, kv_bytes: int) -> None:
-        """Record the KV memory that spares must not use, and tell the daemon at once."""
-        self.kv_claimed = kv_bytes
+    def publish(self) -> None:
+        """Send the counters to the daemon now, before any later reply."""
         self.send(self.snapshot())
 
     def generated(self, tokens: int) -> None:
@@ -292,7 +294,10 @@ class Vitals:
             kv_total_bytes=self.kv_total,
             kv_held_bytes=self.kv_held,
             kv_kept_bytes=self.kv_kept,
-            kv_claimed_bytes=self.kv_claimed,
+            wants_memory=self.wants_memory,
+            shed_bytes=self.shed,
+            spill_bytes=self.spilled,
+            spill_warning=self.spill_warning,
             tokens_per_s=self.tokens_per_s,
             draft_warning=self.draft_warning,
             placement=self.placement,

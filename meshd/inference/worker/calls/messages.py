@@ -15,7 +15,6 @@ from meshd.inference.breakpoints import Marks
 from meshd.inference.engine import BePartner, Borrow, Computed, SessionName
 from meshd.links.codec import MAX_POSITION, Amount, Packed, Payload, Position, Size
 from meshd.models.sizes.offload import DeviceShare, GpuLimit
-from meshd.planning.node_memory import NO_RESERVE, CopyReserve
 from meshd.vocabulary import LayerRange
 
 _RowCount = Annotated[int, Meta(ge=1, le=MAX_POSITION)]
@@ -37,6 +36,7 @@ class WorkerConfig(Packed, frozen=True):
 
     folder: str
     layers: LayerRange
+    state_folder: str = ""  # Replicated KV caches spill into this folder if the model's cannot take them.
     dtype: str = "auto"
     threads: int = 1
     adapts: bool = False  # If set, the worker uses fewer threads while the CPU is busy (`threads.py`).
@@ -102,6 +102,7 @@ class Loaded(Packed, frozen=True):
     warnings: tuple[str, ...]
     layout: str = ""  # This names the stage's KV replication format, and is empty if the stage cannot replicate.
     snapshot_bytes: int = 0  # One session's recurrent state takes this many bytes.
+    sheddable_bytes: int = 0  # The stage can free this much of its weights, by streaming them from disk.
     pairs: bool = False  # If set, the stage is a `PairingStage` and supports tensor parallelism.
     pools: bool = False  # If set, the worker has loaded an embedding model.
     version: str = ""  # The inference library (llama.cpp or torch) reports this version.
@@ -183,9 +184,9 @@ class LimitCaches(Packed, frozen=True):
 
     KIND = "limit_caches"
 
-    space_bytes: Size | None
-    occupied_bytes: Size = 0
-    reserve: CopyReserve = NO_RESERVE
+    space_bytes: int | None
+    spares_serve: bool = False
+    sheds: bool = False
 
 
 class StandBy(Packed, frozen=True):

@@ -48,7 +48,7 @@ Answer = Callable[[Message | MeshdError], None]
 class WorkerCaller(ABC):
     """The base class of the RPC clients through which the daemon sends requests to an engine worker."""
 
-    on_kv_claim: Callable[[], None] | None = None  # This is called when a heartbeat claims more KV memory.
+    on_wants_memory: Callable[[], None] | None = None  # This is called when `EngineHealth.wants_memory` changes.
 
     @abstractmethod
     def call(self, message: Message, answer: Answer) -> int:
@@ -153,10 +153,10 @@ class WorkerRpc(WorkerCaller):
 
     def _take_untrusted(self, number: int, message: Message) -> None:
         if message.kind == framing.HEALTH:
-            claimed_bytes = self.health.kv_claimed_bytes
+            wanted_memory = self.health.wants_memory
             self.health = unpack_untrusted(message.body, EngineHealth)
-            if self.health.kv_claimed_bytes > claimed_bytes and self.on_kv_claim:
-                self.on_kv_claim()
+            if self.health.wants_memory != wanted_memory and self.on_wants_memory:
+                self.on_wants_memory()
             return
         what = from_err(unpack_untrusted(message.body, Err)) if message.kind == framing.FAILED else message
         answer = self._calls.get(number) if message.kind == LoadProgress.KIND else self._calls.pop(number, None)

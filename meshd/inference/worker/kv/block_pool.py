@@ -147,7 +147,7 @@ class BlockPool:
             memory.use_huge_pages(first * size, (first + self._cells[size]) * size)
 
     def free(self, number: int) -> None:
-        """Return a block's memory to the system. Only `Block` calls this, perhaps from a garbage collection."""
+        """Return a block's memory to the system. Only `Block` calls this, perhaps from another thread."""
         for memory, start, end in self._extents(number):
             memory.decommit(start, end)
         self.turnover += 1
@@ -181,6 +181,17 @@ class BlockPool:
         for index, head in enumerate(heads):
             cells[index :: len(heads)] = _cells_of(((1, len(head) // len(tokens)),), len(tokens)).unpack(head)
         return cells
+
+    def dump(self, block: Block, layers: Iterable[int], tokens: range) -> bytes:
+        """Return the ``tokens`` of ``layers`` in the order in which the block has them. Any thread may call this."""
+        return b"".join(head for layer in layers for head in self._heads(block, layer, tokens))
+
+    def load(self, block: Block, layer: int, tokens: range, dumped: memoryview) -> None:
+        """Store one layer's part of what `dump` has returned."""
+        at = 0
+        for head in self._heads(block, layer, tokens):
+            head[:] = dumped[at : at + len(head)]
+            at += len(head)
 
     def copy(self, source: Block, target: Block, layers: Iterable[int], tokens: range) -> None:
         """Copy the ``tokens`` of ``layers`` from one block to another."""

@@ -2,7 +2,8 @@
 
 Each session, cached prompt and replicated KV cache (*copy* in the code) has an `Account`. All sliding-window
 checkpoints share one account. A *live chat* is a cached conversation that is likely to get another turn. Only the
-ledger evicts, always in the order of `_order`. These invariants hold after `settle`:
+ledger evicts, always in the order of `_order`. Replicated caches move to disk before anything is lost. These invariants
+hold after `settle`:
 
 1. All accounts fit in the available space, unless the sessions alone exceed it. Sessions are limited only by the
    budget. Together they count as at least the memory that their stage keeps for them (`PooledStage.reserved_bytes`).
@@ -27,7 +28,6 @@ from meshd.errors import Busy
 from meshd.inference.misses import EvictionCause
 from meshd.inference.worker.stage import PooledStage
 from meshd.models.sizes.kv_budget import kv_bytes_after_states
-from meshd.planning.node_memory import MIN_POOL_GROWTH, NO_RESERVE
 from meshd.vocabulary import LayerRange
 
 IDLE_S: Final = 10.0  # A session may be evicted after this long without a step.
@@ -38,11 +38,9 @@ LIVE_CHATS: Final = 8  # A chat with only one turn counts as live only while it 
 _TURN_CHECKPOINTS: Final = 3
 # If a session's replication ended within this time, its node may have failed, and its KV may still be needed for
 # failover.
-_FAILOVER_GRACE_S: Final = 60.0
+FAILOVER_GRACE_S: Final = 60.0
 # Migrating sessions may buffer this much KV in total, which is not charged to the budget.
 MIGRATION_BUFFER_BYTES: Final = 40 << 20
-# On a node with a spare, one-off requests count as a flood once they have lost this fraction of the budget.
-_FLOOD_FRACTION: Final = 1 / 8
 
 
 class Use(StrEnum):
@@ -55,13 +53,15 @@ class Use(StrEnum):
     COPY = "a copy of a running session"
     ENDED_COPY = "a copy that gets no more pieces"
     PASSING = "a copy on its way into a session"
-    RESTORED_COPY = "a copy whose session runs here now"
+    RESTORED_COPY = "a copy whose session runs here now, or whose next turn shares most of it"
 
 
 class Loss(Enum):
     """The part of an account's memory that an eviction frees."""
 
     SLACK = "what has left the sliding windows"
+    BLOCKS = "the RAM of a copy's tokens, which move to disk"
+    RAM = "the RAM of a copy's tokens and snapshots, which move to disk"
     MARKS = "what is kept for marks"
     STATE = "the end of a cached state, or else all"
 
@@ -94,9 +94,9 @@ class KvLedger:
     """Tracks the KV memory of one worker, and decides what to evict.
 
     ``cache_limit`` limits the bytes of cached prompts, and None allows them all free memory. ``borrows`` is set for a
-    spare, an engine that runs from disk and uses another engine's memory. A spare has too little memory to reserve
-    space for restoring a replicated cache. The other engine still uses ``occupied_bytes`` of the shared memory. That
-    value, ``limit_bytes`` and ``reserve`` come from `Engine.limit_caches`.
+    spare, an engine that runs from disk and uses another engine's memory. ``limit_bytes`` is the memory that the engine
+    may take (`Engine.limit_caches`), and may be negative. Sessions may exceed it, and so may live chats if
+    ``keeps_chats`` is set. If ``sheds`` is set, the stage frees weights to make up for that.
     """
 
     def __init__(
@@ -111,8 +111,8 @@ class KvLedger:
         self.cache_limit = cache_limit
         self.borrows = borrows
         self.limit_bytes: int | None = None
-        self.occupied_bytes = 0
-        self.reserve = NO_RESERVE
+        self.sheds = False
+        self.keeps_chats = not borrows
         self.now = 0.0
         self._stage = pool
         self._accounts: dict[Use, dict[Account, None]] = {use: {} for use in Use}
@@ -120,11 +120,9 @@ class KvLedger:
         self._sums: Counter[Use] = Counter(dict.fromkeys(Use, 0))
         self._checkpoints = Account(Use.CHECKPOINTS, self._drop_checkpoints)
         self._reserved_bytes = 0  # This is the last measurement of `PooledStage.reserved_bytes`.
-        # The most recent chat that was evicted after only one turn was last used at this time.
+        # The most recent chat that was evicted after only one turn was last used at this time. It is forgotten whenever
+        # a chat gets a second turn.
         self._one_off_at = -math.inf
-        # This counts the bytes evicted from single-turn chats, to detect a flood of one-off requests. It resets
-        # whenever a chat gets a second turn.
-        self._one_off_bytes = 0
         if pool is not None:
             pool.before_pass = self._fit_checkpoints
 
@@ -147,13 +145,10 @@ class KvLedger:
         del self._accounts[account.use][account]
 
     def confirm_chat(self, account: Account) -> None:
-        """Mark a cached state as a multi-turn chat.
-
-        This also resets the count of evicted single-turn chats, which is used to detect a flood of one-off requests.
-        """
+        """Mark a cached state as a multi-turn chat, which also ends a flood of one-off requests."""
         if not account.is_chat:
             account.is_chat = True
-            self._one_off_bytes = 0
+            self._one_off_at = -math.inf
 
     def total(self, *uses: Use) -> int:
         """Return the total bytes of the accounts in these categories."""
@@ -161,20 +156,16 @@ class KvLedger:
 
     @property
     def space_bytes(self) -> int:
-        """The total bytes available to sessions, cached prompts and replicated KV caches.
-
-        An engine on this node that runs from disk may use part of the budget, but never the part that holds chats which
-        are likely to continue.
-        """
-        space_bytes = self.budget_bytes if self.limit_bytes is None else self.limit_bytes
-        beside_spare_bytes = self.budget_bytes - self.reserve.beside(self.total(Use.SESSION))
-        if self.borrows or min(space_bytes, beside_spare_bytes) >= self.budget_bytes:
-            return space_bytes
-        kept_bytes = min(self.budget_bytes, self._firm_bytes + self.total(Use.CHECKPOINTS))
-        # No memory is kept free for a replicated cache that would not fit anyway.
-        if beside_spare_bytes >= kept_bytes:
-            space_bytes = min(space_bytes, beside_spare_bytes)
-        return max(space_bytes, kept_bytes)
+        """The total bytes available to sessions, cached prompts and replicated KV caches."""
+        if self.limit_bytes is None:
+            return self.budget_bytes
+        kept_bytes = 0
+        if self.keeps_chats:
+            kept_bytes = min(self.budget_bytes, self._firm_bytes + self.total(Use.CHECKPOINTS))
+        elif self.sheds:  # Other chats must not slow a response down, but the latest one is kept for its next turn.
+            latest_bytes = sum(each.size_bytes for each in self._cached_by_age()[-1:])
+            kept_bytes = self._memory_for((self.total(Use.SESSION, Use.CONTINUED) or latest_bytes) + self._unused_bytes)
+        return max(self.limit_bytes, kept_bytes)
 
     @property
     def free_bytes(self) -> int:
@@ -222,16 +213,6 @@ class KvLedger:
         """The memory that `kept_bytes` take, together with what the stage keeps in addition."""
         return self._memory_for(self.kept_bytes + self._unused_bytes)
 
-    @property
-    def claimed_bytes(self) -> int:
-        """The bytes reserved for this worker, which the node's spares (engines that run from disk) must not use.
-
-        Live chats get space to double, as long as the spares can still replicate the running requests or the latest one.
-        """
-        latest_bytes = self.total(Use.SESSION) or sum(each.size_bytes for each in self._cached_by_age()[-1:])
-        ample_bytes = min(self._memory_for(2 * self.kept_bytes), self.budget_bytes - self.reserve.beside(latest_bytes))
-        return max(min(self.held_bytes, int(MIN_POOL_GROWTH * self._firm_bytes)), ample_bytes)
-
     def _of(self, *uses: Use) -> list[Account]:
         """Return the accounts in these categories, least recently used first."""
         return sorted((each for use in uses for each in self._accounts[use]), key=lambda each: each.used_at)
@@ -259,10 +240,7 @@ class KvLedger:
     @property
     def _is_flooded(self) -> bool:
         """Whether the cache is being flooded by one-off requests that never get a second turn."""
-        # While the budget is shared with an engine that runs from disk, entries are evicted long before it is full. A
-        # few evictions are therefore tolerated before they count as a flood.
-        tolerated_bytes = 0 if self.reserve == NO_RESERVE else _FLOOD_FRACTION * self.budget_bytes
-        return self.now < self._one_off_at + LIVE_CHAT_TTL_S and self._one_off_bytes > tolerated_bytes
+        return self.now < self._one_off_at + LIVE_CHAT_TTL_S
 
     def _protected_chats(self) -> set[Account]:
         """Return the most recent multi-turn chats, up to half of the budget. Single-turn chats are evicted before them.
@@ -305,15 +283,22 @@ class KvLedger:
         self.settle(EvictionCause.SESSION, since, failover=failover)
         return True
 
-    def reserve_copy(self, more_bytes: int, account: Account | None = None) -> bool:
-        """Free space for ``more_bytes`` of replicated KV, and return whether they fit.
+    def fits_copy(self, more_bytes: int, account: Account) -> bool:
+        """Return whether ``more_bytes`` of a replicated KV cache fit without any eviction.
 
-        This never stalls a running request, or evicts a chat that is likely to continue.
+        A passing cache that outgrows its buffer becomes an ordinary one.
         """
-        if account and account.use is Use.PASSING:
+        if account.use is Use.PASSING:
             if not self.borrows and self.total(Use.PASSING) + more_bytes <= MIGRATION_BUFFER_BYTES:
                 return True
             self.book(account, account.size_bytes, Use.COPY)
+        return more_bytes <= min(self.free_bytes, self._bytes_left_after_failover())
+
+    def reserve_copy(self, more_bytes: int) -> bool:
+        """Free space for ``more_bytes`` of replicated KV that cannot move to disk, and return whether they fit.
+
+        This never stalls a running request, or evicts a chat that is likely to continue.
+        """
 
         def lacking_bytes() -> int:
             beside_chats = self.space_bytes - self._memory_for(self.kept_bytes) - self.total(Use.COPY)
@@ -346,6 +331,8 @@ class KvLedger:
             self._evict(lambda: -self._bytes_left_after_failover(), self._order(Use.COPY), why)
         self._make_space(0, self._order(since=since, failover=failover), why)
         self._limit_stage(0)
+        if self._stage:
+            self._stage.shed_weights(self._charged_bytes - (self.limit_bytes or 0) if self.sheds else 0)
 
     def _make_space(self, more_bytes: int, order: Iterator[tuple[Account, Loss]], why: EvictionCause) -> None:
         """Free ``more_bytes``, by shrinking the stage's pool if that stalls no session, and by evicting in ``order``."""
@@ -362,10 +349,9 @@ class KvLedger:
     def _limit_stage(self, more_bytes: int) -> None:
         """Tell the stage which memory it may take, if replicated caches are about to take ``more_bytes``."""
         if self._stage:
-            vacant_bytes = self.space_bytes - self.occupied_bytes
             taken_bytes = self._memory_for(self.kept_bytes - self.total(Use.SESSION) + self._reserved_bytes)
-            spare_bytes = vacant_bytes - taken_bytes - self.total(Use.COPY) - more_bytes
-            self._stage.limit_caches(spare_bytes, vacant_bytes - self.total(*COPIES))
+            spare_bytes = self.space_bytes - taken_bytes - self.total(Use.COPY) - more_bytes
+            self._stage.limit_caches(spare_bytes, self.space_bytes - self.total(*COPIES))
 
     def fit_stage(self) -> None:
         """Evict until the memory fits that the stage keeps beyond its states' own sizes."""
@@ -410,15 +396,17 @@ class KvLedger:
         cached = [each for each in accounts if each.use is Use.CACHED and not each.is_side_request]
         overdue = [each for each in cached if each.used_at < since]
         stale = [each for each in overdue if each not in live]
-        orphans = [each for each in ended if failover and self.now < each.used_at + _FAILOVER_GRACE_S]
+        orphans = [each for each in ended if failover and self.now < each.used_at + FAILOVER_GRACE_S]
         cheap = sorted((each for each in (*stale, *ended) if each not in orphans), key=lambda each: each.used_at)
 
         yield from ((each, Loss.STATE) for each in copies if each.use is Use.RESTORED_COPY)
         yield from ((each, Loss.SLACK) for each in (*ended, *running))
+        yield from ((each, Loss.RAM) for each in ended)
+        yield from ((each, Loss.BLOCKS) for each in running)
         for each in (*side_requests, *cheap):
             yield from [(each, Loss.MARKS)] * (each in ended)
             yield each, Loss.STATE
-        yield from ((each, Loss.MARKS) for each in running)
+        yield from ((each, loss) for loss in (Loss.RAM, Loss.MARKS) for each in running)
         if gently:
             return
         # Also protect a chat whose first turn has only just finished, so that it can enter a full cache.
@@ -439,9 +427,11 @@ class KvLedger:
             self._take(*victim, missing_bytes, why)
 
     def _take(self, account: Account, loss: Loss, missing_bytes: int, why: EvictionCause) -> None:
+        if account.use in COPIES and not account.size_bytes:  # It has moved to disk, so evicting it would free nothing.
+            return
         is_first_turn = account.use is Use.CACHED and not (account.is_chat or account.is_side_request)
         if is_first_turn and why is EvictionCause.SESSION:
-            self._count_one_off(account, min(missing_bytes, account.size_bytes))
+            self._one_off_at = max(self._one_off_at, account.used_at)
         missing_charge = -(-missing_bytes * max(1, self.budget_bytes) // self._tokens_bytes)
         if (left_bytes := account.give_up(loss, missing_charge, why)) is None:
             self.release(account)
@@ -449,15 +439,6 @@ class KvLedger:
             self.book(account, left_bytes)
         if account.use not in COPIES:
             self._measure_stage()
-
-    def _count_one_off(self, account: Account, lost_bytes: int) -> None:
-        """Record that a chat was evicted after only one turn, which is a sign that one-off requests are flooding the cache."""
-        if self.now >= account.used_at + LIVE_CHAT_TTL_S:
-            return
-        if self.now >= self._one_off_at + LIVE_CHAT_TTL_S:
-            self._one_off_bytes = 0
-        self._one_off_at = max(self._one_off_at, account.used_at)
-        self._one_off_bytes += lost_bytes
 
     def _measure_stage(self) -> None:
         """Free the KV of the states that have been dropped, and book the memory that the stage keeps in addition."""

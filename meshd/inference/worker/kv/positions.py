@@ -41,6 +41,12 @@ class PositionSet:
             return self
         return PositionSet(self.within(0, start).ranges + self.within(end, self.end).ranges)
 
+    def __sub__(self, other: PositionSet) -> PositionSet:
+        left = self
+        for start, end in other:
+            left = left.excluding(start, end)
+        return left
+
     def within(self, start: int, end: int) -> PositionSet:
         """Return the set's positions in ``[start, end)``."""
         clipped = ((max(first, start), min(last, end)) for first, last in self.ranges)

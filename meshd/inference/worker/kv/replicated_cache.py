@@ -1,10 +1,11 @@
 """One session's replicated KV cache on a standby.
 
-Its keys and values are in the engine's block store. Different senders may fill different layers, so each layer tracks
-its own positions. A snapshot of recurrent state is usable once all recurrent layers have it.
+Its keys and values are in the engine's block store, or in a spill file if RAM is short. Different senders may fill
+different layers, so each layer tracks its own positions. A snapshot of recurrent state is usable once all recurrent
+layers have it.
 
 A sliding-window layer needs only its latest positions. A chunk omits such layers if the sender has already dropped
-those positions, and the standby also drops them when memory is short. This module does no I/O.
+those positions, and the standby also drops them when memory is short. This module does no I/O itself.
 """
 
 from __future__ import annotations
@@ -12,61 +13,31 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
-from typing import IO, Final
+from typing import Final
 
 from meshd.errors import Busy
 from meshd.inference.breakpoints import MAX_BREAKPOINTS, Marks, marks_up_to, with_marks
-from meshd.inference.worker.copying_stage import Bytes, StateRows
+from meshd.inference.worker.copying_stage import StateRows
 from meshd.inference.worker.kv.block_pool import BLOCK_TOKENS, BlockPool
 from meshd.inference.worker.kv.block_table import BlockStore, BlockTable, StoredPlanes
+from meshd.inference.worker.kv.log_tail import LogTail
 from meshd.inference.worker.kv.positions import PositionSet
+from meshd.inference.worker.kv.records import RecordFile, Spillable, is_lost, ram_bytes, read_all, spilled
 from meshd.inference.worker.kv.retention import SnapshotRetention
+from meshd.inference.worker.kv.spilled_table import SpilledSpan, SpilledTable
 from meshd.models.sizes.kv_budget import REWIND_TOKENS
 from meshd.vocabulary import LayerRange
 
 # KV is restored in chunks of about this size, which fit in the CPU cache, but at least a block at a time.
 RESTORE_BYTES: Final = 2 << 20
-# A standby keeps this much of the end of a session's boundary log, which is enough if the next stage fails too.
-_LOG_TAIL_BYTES: Final = 64 << 20
-
-
-@dataclass(slots=True)
-class _LogTail:
-    """The hidden states that a stage has sent downstream, with ``width`` bytes per position in ``[first, end)``."""
-
-    width: int
-    first: int
-    end: int
-    data: bytearray = field(default_factory=bytearray)
-
-    def extend(self, start: int, end: int, data: Bytes) -> None:
-        if end > self.end:
-            self.data += data[(self.end - start) * self.width :]
-            self.end = end
-        self.drop_before(self.end - _LOG_TAIL_BYTES // self.width)
-
-    def read(self, start: int, end: int) -> memoryview:
-        """Return the rows of positions ``[start, end)``; empty if any is missing."""
-        if start < self.first or self.end < end:
-            return memoryview(b"")
-        return memoryview(self.data[(start - self.first) * self.width : (end - self.first) * self.width])
-
-    def drop_before(self, start: int) -> None:
-        start = max(self.first, min(start, self.end))
-        del self.data[: (start - self.first) * self.width]
-        self.first = start
-
-    def up_to(self, end: int) -> _LogTail:
-        end = max(self.first, min(end, self.end))
-        return _LogTail(self.width, self.first, end, self.data[: (end - self.first) * self.width])
 
 
 @dataclass(slots=True)
 class ReplicatedLayer:
     """What a standby has of one layer, for which the positions ``[first, end)`` have arrived.
 
-    The blocks have the keys and values of the positions in ``held``. These have gaps only if the layer has a sliding
-    window of ``span`` tokens.
+    The cache has the keys and values of the positions in ``held``. These have gaps only if the layer has a sliding
+    window of ``span`` tokens. Those that are also in ``spilled`` are on disk.
     """
 
     first: int
@@ -74,7 +45,12 @@ class ReplicatedLayer:
     span: int = 0
     held: PositionSet = field(default_factory=PositionSet)
     # Each recurrent state snapshot is keyed by the number of tokens that it covers.
-    snapshots: dict[int, bytes] = field(default_factory=dict)
+    snapshots: dict[int, Spillable] = field(default_factory=dict)
+    spilled: PositionSet = field(default_factory=PositionSet)
+
+    @property
+    def in_ram(self) -> PositionSet:
+        return self.held - self.spilled
 
     def up_to(self, end: int) -> ReplicatedLayer:
         last = max(self.first, min(end, self.end))
@@ -120,20 +96,32 @@ class ReplicatedCache:
     store: BlockStore
     layers: dict[int, ReplicatedLayer] = field(default_factory=dict)
     tables: dict[BlockPool, BlockTable] = field(default_factory=dict)
+    spilled: dict[BlockPool, SpilledTable] = field(default_factory=dict)
     # Each log of hidden states is keyed by the layer that takes them as input.
-    logs: dict[int, _LogTail] = field(default_factory=dict)
+    logs: dict[int, LogTail] = field(default_factory=dict)
     recurrent: set[int] = field(default_factory=set)
     marks: Marks = ()
     dropped_marks: Marks = ()
     retention: SnapshotRetention = field(default_factory=SnapshotRetention)
     is_passing: bool = False
+    was_cut: bool = False  # The disk has lost tokens that the sender takes for stored.
 
     @property
     def nbytes(self) -> int:
         """The memory that the cache takes, including the blocks that it shares."""
         snapshots = (snapshot for layer in self.layers.values() for snapshot in layer.snapshots.values())
-        others_bytes = sum(map(len, snapshots)) + sum(len(log.data) for log in self.logs.values())
+        others_bytes = sum(map(ram_bytes, snapshots)) + sum(log.nbytes for log in self.logs.values())
         return others_bytes + sum(table.nbytes for table in self.tables.values())
+
+    @property
+    def end(self) -> int:
+        """The position after the last token that any layer has."""
+        return max((layer.end for layer in self.layers.values()), default=0)
+
+    @property
+    def spilled_end(self) -> int:
+        """The position after the last token whose keys and values are on disk."""
+        return max((table.held.end for table in self.spilled.values()), default=0)
 
     def bytes_before(self, position: int) -> int:
         """Return the size of the blocks with positions before ``position``, in the layers that keep all tokens."""
@@ -146,6 +134,18 @@ class ReplicatedCache:
             self.tables[pool] = BlockTable(pool)
         return self.tables[pool]
 
+    def _spilled_of(self, pool: BlockPool) -> SpilledTable:
+        if pool not in self.spilled:
+            self.spilled[pool] = SpilledTable(pool)
+        return self.spilled[pool]
+
+    def _in_ram(self, pool: BlockPool, layers: Iterable[int]) -> dict[PositionSet, frozenset[int]]:
+        """Return those of ``layers`` that are in ``pool``, grouped by the positions that they have in RAM."""
+        alike: dict[PositionSet, set[int]] = {}
+        for number in pool.layers.intersection(layers):
+            alike.setdefault(self.layers[number].in_ram, set()).add(number)
+        return {positions: frozenset(numbers) for positions, numbers in alike.items()}
+
     # --- receiving ----------------------------------------------------------------------------------------------------
 
     def inherit(self, base: ReplicatedCache, layers: Iterable[int], end: int) -> None:
@@ -154,11 +154,11 @@ class ReplicatedCache:
         self.layers |= inherited
         if base is not self:
             for pool, table in base.tables.items():
-                held = {layer: own.held for layer, own in inherited.items() if layer in pool.layers}
-                for positions in set(held.values()):
-                    alike = frozenset(layer for layer in held if held[layer] == positions)
+                for positions, alike in self._in_ram(pool, inherited).items():
                     for start, last in positions:
                         self.table_of(min(alike)).adopt(table, alike, start, last)
+            for pool, on_disk in base.spilled.items():
+                self._spilled_of(pool).adopt(on_disk, frozenset(inherited), end)
         self._release_unused()
 
     def growth_bytes(self, layers: LayerRange, rows: StateRows) -> int:
@@ -175,12 +175,14 @@ class ReplicatedCache:
             table.write(start, end, planes)
             for layer in map(self.layers.__getitem__, planes):
                 layer.held = layer.held.including(start, end)
+                if layer.spilled.end > start:
+                    layer.spilled = layer.spilled.excluding(start, end)
         for layer in map(self.layers.__getitem__, range(layers.start, layers.end)):
             layer.end = max(layer.end, end)
         if rows.log:
             log = self.logs.get(layers.end)
             if log is None or log.end < rows.start:
-                log = self.logs[layers.end] = _LogTail(len(rows.log) // rows.n, rows.start, rows.start)
+                log = self.logs[layers.end] = LogTail(len(rows.log) // rows.n, rows.start)
             log.extend(rows.start, end, rows.log)
 
     def _writes(self, layers: LayerRange, rows: StateRows) -> dict[tuple[BlockTable, int], dict[int, memoryview]]:
@@ -240,44 +242,102 @@ class ReplicatedCache:
     def rows(self, layers: LayerRange, start: int, end: int) -> Iterator[StateRows]:
         """Yield the replicated KV for positions ``[start, end)`` of ``layers``, in consecutive chunks.
 
-        Every chunk includes the snapshots at ``end``. Raises Busy if they have been evicted since the call to `reach`.
+        Every chunk includes the snapshots at ``end``. Raises Busy if they have been evicted since the call to `reach`,
+        and SpillFailed if something cannot be read back. `drop_lost` then removes it.
         """
         numbers = range(layers.start, layers.end)
-        snapshots = [self.layers[number].snapshots.get(end, b"") for number in numbers]
+        snapshots = list(read_all(self.layers[number].snapshots.get(end, b"") for number in numbers))
         if not all(snapshots[number - layers.start] for number in self.recurrent if number in layers):
             raise Busy("full: the replicated recurrent state was evicted")
         pools = {number: pool for number, pool in self.store.pools.items() if number in layers}
         windows = [self.layers[number] for number in pools if self.layers[number].span]
         edge = max([start, *(window.needed_from(end) for window in windows)])
-        log = self.logs.get(layers.end, _LogTail(0, 0, 0))
+        log = self.logs.get(layers.end, LogTail(0, 0))
         width = sum(pool.widths[number] for number, pool in pools.items())
         step = BLOCK_TOKENS * max(1, (RESTORE_BYTES + sum(map(len, snapshots))) // max(1, BLOCK_TOKENS * width))
         cuts = {start, edge, log.first, log.end, *range(start - start % step, end, step), end}
+        chunks = []
         for at, to in pairwise(sorted(cut for cut in cuts if start <= cut <= end)):
             has_windows = at >= edge and all(window.held.covers(at, to) for window in windows)
-            given = (number for number in pools if has_windows or not self.layers[number].span)
-            planes = StoredPlanes({pools[number]: self.table_of(number) for number in given}, numbers, at, to)
-            yield StateRows(at, to - at, planes, log.read(at, to), snapshots)
+            given = {pools[number] for number in pools if has_windows or not self.layers[number].span}
+            chunks.append((at, to, {pool: self._spans(pool, layers, at, to) for pool in given}))
+        data = read_all(span.record for _, _, spans in chunks for own in spans.values() for span in own)
+        for at, to, spans in chunks:
+            tables = {pool: self._assembled(pool, own, data, at, to) for pool, own in spans.items()}
+            yield StateRows(at, to - at, StoredPlanes(tables, numbers, at, to), log.read(at, to), snapshots)
+
+    def _spans(self, pool: BlockPool, layers: LayerRange, start: int, end: int) -> list[SpilledSpan]:
+        """Return the spilled spans that may hold the positions ``[start, end)`` of ``layers``."""
+        spans = self.spilled[pool].within(start, end) if pool in self.spilled else ()
+        return [span for span in spans if any(layer in layers for layer in span.layers)]
+
+    def _assembled(
+        self, pool: BlockPool, spans: Sequence[SpilledSpan], data: Iterator[bytes], start: int, end: int
+    ) -> BlockTable:
+        """Return a table with the positions ``[start, end)``, from RAM and from ``spans``, whose ``data`` comes next."""
+        resident = self.table_of(min(pool.layers))
+        if not spans:
+            return resident
+        table = BlockTable(pool)
+        layers = frozenset[int]().union(*(span.layers for span in spans))
+        for span in spans:
+            table.prepare(layers, span.start, span.end)
+            span.load(next(data), table)
+        if resident.held.overlaps(start, end):
+            for positions, alike in self._in_ram(pool, self.layers).items():
+                for first, last in positions.within(start, end):
+                    table.adopt(resident, alike, first, last)
+        return table
 
     def _whole_snapshots(self, layers: LayerRange) -> set[int]:
         """Return the positions at which every recurrent layer in ``layers`` has a snapshot."""
         return set.intersection(*(set(self.layers[layer].snapshots) for layer in self.recurrent if layer in layers))
 
-    def save_blocks(self, file: IO[bytes]) -> None:
-        """Write the keys and values to a file. A pickle of the cache omits them, so that they are never in memory twice."""
-        file.writelines(self.table_of(layer).read(layer, start, end) for layer, start, end in self._stored_pieces())
+    # --- spilling -----------------------------------------------------------------------------------------------------
 
-    def load_blocks(self, file: IO[bytes]) -> None:
-        """Read back what `save_blocks` has written, after the cache was unpickled."""
-        for layer, start, end in self._stored_pieces():
-            table = self.table_of(layer)
-            table.write(start, end, {layer: memoryview(file.read((end - start) * table.pool.widths[layer]))})
+    def spill(self, file: RecordFile, wanted_bytes: int, *, snapshots: bool) -> None:
+        """Move about ``wanted_bytes`` to a spill file, the oldest tokens first. Raises SpillFailed.
 
-    def _stored_pieces(self) -> Iterator[tuple[int, int, int]]:
-        for number, layer in self.layers.items():
-            for start, end in layer.held:
-                step = max(1, RESTORE_BYTES // self.store.pools[number].widths[number])
-                yield from ((number, at, min(at + step, end)) for at in range(start, end, step))
+        Only with ``snapshots`` may those be moved too. They are soon replaced, so they wear the disk most.
+        """
+        for log in self.logs.values():
+            wanted_bytes -= log.nbytes
+            log.spill(file)
+        for pool, table in self.tables.items():
+            in_ram = self._in_ram(pool, self.layers)
+            for index in sorted(table.blocks):
+                if wanted_bytes > 0:
+                    wanted_bytes -= table.blocks[index].nbytes
+                    self._spill_block(file, table, index, in_ram)
+        held = ((at, number) for number, layer in self.layers.items() for at in layer.snapshots)
+        for at, number in sorted(held) if snapshots else ():
+            if wanted_bytes > 0:
+                own = self.layers[number].snapshots
+                wanted_bytes -= ram_bytes(own[at])
+                own[at] = spilled(own[at], file)
+
+    def _spill_block(
+        self, file: RecordFile, table: BlockTable, index: int, in_ram: dict[PositionSet, frozenset[int]]
+    ) -> None:
+        first = index * BLOCK_TOKENS
+        for positions, alike in in_ram.items():
+            for start, end in positions.within(first, first + BLOCK_TOKENS):
+                self._spilled_of(table.pool).add(file, table.blocks[index], sorted(alike), start, end)
+                for layer in map(self.layers.__getitem__, alike):
+                    layer.spilled = layer.spilled.including(start, end)
+        table.remove(first, first + BLOCK_TOKENS)
+
+    def drop_lost(self) -> None:
+        """Drop the snapshots that the spill file has lost, and each layer's tokens from the first lost one onwards."""
+        for span in [span for table in self.spilled.values() for span in table.remove_lost()]:
+            for number in span.layers:
+                layer = self.layers[number]
+                if (layer.held - layer.in_ram).overlaps(span.start, span.end):
+                    self.layers[number] = layer.up_to(span.start)
+                    self.was_cut = True
+        for layer in self.layers.values():
+            layer.snapshots = {at: snapshot for at, snapshot in layer.snapshots.items() if not is_lost(snapshot)}
+        self._release_unused()
 
     # --- eviction -----------------------------------------------------------------------------------------------------
 
@@ -305,11 +365,16 @@ class ReplicatedCache:
         self._release_unused()
 
     def _release_unused(self) -> None:
-        """Release the blocks whose positions no layer holds."""
+        """Release the blocks and the spilled spans whose positions no layer holds."""
         for pool, table in self.tables.items():
-            unused = table.held
-            for held in {layer.held for number, layer in self.layers.items() if number in pool.layers}:
-                for start, end in held:
-                    unused = unused.excluding(start, end)
-            for start, end in unused:
-                table.remove(start, end)
+            _keep_only(table, self._in_ram(pool, self.layers))
+        for pool, on_disk in self.spilled.items():
+            _keep_only(on_disk, {layer.held for number, layer in self.layers.items() if number in pool.layers})
+
+
+def _keep_only(table: BlockTable | SpilledTable, used: Iterable[PositionSet]) -> None:
+    unused = table.held
+    for positions in used:
+        unused -= positions
+    for start, end in unused:
+        table.remove(start, end)

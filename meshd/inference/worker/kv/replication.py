@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext
+from pathlib import Path
 from typing import Final, cast
 
 from meshd.errors import NeedRows
@@ -11,9 +12,11 @@ from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, 
 from meshd.inference.worker.calls.messages import EndCopy, LackingMarks, Positions, WorkerConfig
 from meshd.inference.worker.copying_stage import CopyingStage, RecurrentStage, StateRows
 from meshd.inference.worker.kv.block_table import BlockStore
+from meshd.inference.worker.kv.records import QUEUE_BYTES, SpillFailed
 from meshd.inference.worker.kv.replicated_cache import ReplicatedCache
 from meshd.inference.worker.kv.replication_store import ReplicationStore
 from meshd.inference.worker.kv.sessions import Sessions
+from meshd.inference.worker.kv.spill_file import SpillFile
 from meshd.inference.worker.stage import PooledStage
 from meshd.inference.worker.state import MarkableState, State, WindowedState
 from meshd.links.codec import Packed
@@ -23,18 +26,32 @@ from meshd.links.interface import Message
 KINDS: Final = frozenset(
     shape.KIND for shape in (Export, ExportSnapshot, BeginCopy, MarkCopy, StorePiece, Restore, EndCopy)
 )
+# A chunk waits this long for a disk that is behind. A longer wait would be a noticeable pause in running responses.
+_DISK_WAIT_S: Final = 0.1
+# If memory is needed, the caches that are leaving it get this long to reach the disk. The rest is lost.
+_RELEASE_TIMEOUT_S: Final = 5.0
 
 
 class WorkerReplication:
     """Handles a worker's KV replication calls, which `KINDS` lists.
 
-    A restored session adopts the replicated blocks if its stage has any, and otherwise copies them. ``blocks`` is the
-    store that has outlasted the worker's sleep.
+    A restored session adopts the replicated blocks if its stage has any, and otherwise copies them. ``blocks`` and ``file``
+    have outlasted the worker's sleep. ``on_progress`` is called during a long restore.
     """
 
     def __init__(
-        self, stage: CopyingStage, sessions: Sessions[State], config: WorkerConfig, blocks: BlockStore | None = None
+        self,
+        stage: CopyingStage,
+        sessions: Sessions[State],
+        config: WorkerConfig,
+        *,
+        blocks: BlockStore | None = None,
+        file: SpillFile | None = None,
+        on_progress: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_progress = on_progress
+        folders = [Path(folder) for folder in (config.folder, config.state_folder) if folder]
+        self.file = file or (SpillFile(folders, "replicated KV caches") if folders else None)
         self._stage = stage
         self._sessions = sessions
         self._ledger = sessions.ledger
@@ -43,7 +60,16 @@ class WorkerReplication:
             if blocks:
                 stage.use_blocks(blocks)
             blocks = blocks or stage.blocks
-        self.store = ReplicationStore(f"{config.digest} {stage.layout}", stage, self._ledger, blocks)
+        model = f"{config.digest} {stage.layout}"
+        self.store = ReplicationStore(model, stage, self._ledger, blocks, file=self.file, disk_wait_s=_DISK_WAIT_S)
+
+    def release_memory(self, unfilled_bytes: int = 0) -> None:
+        """Wait until the caches that are moving to disk have left the memory that the ledger has given to others.
+
+        Those have yet to write ``unfilled_bytes`` of it.
+        """
+        if self.file is not None:
+            self.file.release_memory(QUEUE_BYTES + unfilled_bytes + max(0, self._ledger.free_bytes), _RELEASE_TIMEOUT_S)
 
     def is_safe_within_pass(self, message: Message) -> bool:
         """Whether a call can be served during a forward pass, because it reads only earlier positions or a saved snapshot."""
@@ -113,12 +139,21 @@ class WorkerReplication:
         return made
 
     def _restore(self, ask: Restore, now: float) -> int:
+        """Restore as much of a session as can be read, and return its length, or 0."""
+        self.store.drop_lost()
+        copy = self.store.get(ask.source)
+        while True:
+            try:
+                return self._restore_from(copy, ask, now)
+            except SpillFailed:  # A record is lost, so the next attempt is shorter.
+                cast(ReplicatedCache, copy).drop_lost()
+
+    def _restore_from(self, copy: ReplicatedCache | None, ask: Restore, now: float) -> int:
         own = self._sessions.get(ask.session, ask.layers)
         start = held = min(ask.start, own.state.have) if own else 0
         if own:
             start = self._stage.reach(own.state, start)
         source = self._sessions.get(ask.source, ask.layers) if ask.running else None
-        copy = self.store.get(ask.source)
 
         def reach(end: int) -> int:
             return self._stage.reach(source.state, end) if source else copy.reach(ask.layers, start, end) if copy else 0
@@ -138,7 +173,7 @@ class WorkerReplication:
             self._sessions.rename(ask.source, ask.session, ask.layers)
         kept = start if source is None else end if ask.move else 0
         failover = ask.source == ask.session
-        takes_over = self._is_pooled and failover and source is None
+        takes_over = self._is_pooled and failover and source is None and ask.source in self.store.copies
         with self.store.handing_over(ask.source) if takes_over else nullcontext():
             state = self._sessions.open(
                 ask.session,
@@ -150,6 +185,7 @@ class WorkerReplication:
                 failover=failover,
             ).state
         if source is None and copy is not None:
+            self.release_memory()
             self._write(state, copy, ask, start, end)
             self.store.restored(ask.source, end, failover=failover)
         elif source is not None and not ask.move:
@@ -181,8 +217,11 @@ class WorkerReplication:
         """Yield the chunks of a replicated KV cache.
 
         If the cache was evicted for the session, each chunk is freed after its use, so that both are never whole at once.
+        That begins after the last read from disk, whose failure would need the earlier chunks again.
         """
+        spilled_end = copy.spilled_end
         for rows in copy.rows(ask.layers, start, end):
             yield rows
-            if self.store.get(ask.source) is not copy:
+            self._on_progress()
+            if self.store.get(ask.source) is not copy and rows.start + rows.n >= spilled_end:
                 copy.drop_before(rows.start + rows.n)

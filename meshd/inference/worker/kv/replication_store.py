@@ -1,14 +1,16 @@
 """Receives the KV caches that other nodes replicate to this engine for failover (`replicated_cache.py`), within the KV budget.
 
-An engine that keeps every position rejects a chunk that omits its sliding-window layers. The module raises BadTensor
-for an invalid chunk, and Busy when it is out of space.
+What does not fit moves to a spill file. Only if the disk cannot take it does a cache evict old chats, or stay
+incomplete. An engine that keeps every position rejects a chunk that omits its sliding-window layers. The module raises
+BadTensor for an invalid chunk, and Busy when it is out of space.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
+from typing import Final
 
 from msgspec import structs
 
@@ -19,10 +21,14 @@ from meshd.inference.misses import EvictionCause
 from meshd.inference.worker.copy_pieces import PieceFormat
 from meshd.inference.worker.copying_stage import StateFormat
 from meshd.inference.worker.kv.block_table import BlockStore
-from meshd.inference.worker.kv.ledger import Account, KvLedger, Loss, Use
+from meshd.inference.worker.kv.ledger import FAILOVER_GRACE_S, Account, KvLedger, Loss, Use
+from meshd.inference.worker.kv.records import QUEUE_BYTES, RecordFile, SpillFailed, SpillSpaceShort
 from meshd.inference.worker.kv.replicated_cache import ReplicatedCache, ReplicatedLayer
 from meshd.inference.worker.kv.retention import SnapshotRetention
 from meshd.vocabulary import SessionId
+
+# The caches of finished requests stay on disk while the spill file holds at most this multiple of the KV budget.
+_DISK_FACTOR: Final = 4
 
 StandingCopy = tuple[ReplicatedCache, Use, float]
 
@@ -30,15 +36,28 @@ StandingCopy = tuple[ReplicatedCache, Use, float]
 class ReplicationStore:
     """The replicated KV caches in one engine. ``model`` identifies the model and the layout.
 
-    They are stored in ``blocks``. An engine that does not compute on blocks gets a store for these caches alone.
+    They are stored in ``blocks``, or else in ``file``. An engine that does not compute on blocks gets a store for these
+    caches alone. A chunk waits up to ``disk_wait_s`` while the disk is behind.
     """
 
-    def __init__(self, model: str, form: StateFormat, ledger: KvLedger, blocks: BlockStore | None = None) -> None:
+    def __init__(
+        self,
+        model: str,
+        form: StateFormat,
+        ledger: KvLedger,
+        blocks: BlockStore | None = None,
+        *,
+        file: RecordFile | None = None,
+        disk_wait_s: float = 0.0,
+    ) -> None:
+        self._file = file
+        self._disk_wait_s = disk_wait_s
+        self._losses = 0  # The caches reflect this many of the file's lost records.
         self.pieces = PieceFormat(model, form)
         widths = {layer: width for layer, (width, _) in enumerate(form.sizes(form.layers), form.layers.start)}
         self.blocks = blocks or BlockStore.of_planes(widths, frozenset(form.windows(form.layers)))
         self._form = form
-        self._ledger = ledger
+        self.ledger = ledger
         self.copies: dict[SessionId, ReplicatedCache] = {}
         self._accounts: dict[SessionId, Account] = {}
 
@@ -58,6 +77,7 @@ class ReplicationStore:
 
     def begin(self, ask: BeginCopy) -> int:
         """Create or reopen a replicated KV cache, and return the first position that it is missing."""
+        self.drop_lost()
         if ask.base in self.copies and ask.session not in self.copies and self._takes_place_of(ask.base, ask):
             self.copies[ask.session] = self.copies[ask.base]
             self.end(ask.base, keep=False)
@@ -82,7 +102,11 @@ class ReplicationStore:
         copy.is_passing = ask.passing
         try:
             copy.inherit(base, inherited, ask.shared)
-            self._reserve(ask.session, 0, self._book(ask.session, Use.PASSING if ask.passing else Use.COPY))
+            self._book(ask.session, Use.PASSING if ask.passing else Use.COPY)
+            if ask.base and ask.base != ask.session and self._is_superseded(ask.base, ask):
+                self._book(ask.base, Use.RESTORED_COPY)
+            with self._growing(ask.session, 0):
+                pass  # What the cache has inherited must fit too.
         except Busy:
             self.end(ask.session, keep=False)
             raise
@@ -99,53 +123,117 @@ class ReplicationStore:
     def _takes_place_of(self, session: SessionId, ask: BeginCopy) -> bool:
         """Whether a new replicated KV cache should take over the cache of ``session`` instead of sharing its prefix.
 
-        Each cache is charged for the blocks that it shares, so that is necessary if both would not fit in the budget. A
-        chat's next turn may arrive before the previous turn's replication has ended. This method may then raise Busy,
-        and the sender retries.
+        Each cache is charged for the blocks that it shares, so that is necessary if both would not fit in the budget.
         """
         base = self.copies[session]
-        ledger = self._ledger
-        shared_bytes = base.bytes_before(ask.shared)
-        if self._accounts[session].use is Use.COPY:
-            if ledger.borrows and not ledger.reserve_copy(shared_bytes + ledger.occupied_bytes):
-                raise Busy("no memory for a replicated KV cache beside its prefix")
+        if self._accounts[session].use is Use.COPY or not _has_layers(base, ask):
             return False
-        is_next_turn = 2 * shared_bytes > base.nbytes
-        has_same_layers = base.layers.keys() == set(range(ask.layers.start, ask.layers.end))
-        return has_same_layers and ((ledger.borrows and is_next_turn) or shared_bytes > ledger.free_bytes)
+        is_replaced = self.ledger.borrows and self._is_superseded(session, ask)
+        return is_replaced or base.bytes_before(ask.shared) > self.ledger.free_bytes
+
+    def _is_superseded(self, session: SessionId, ask: BeginCopy) -> bool:
+        """Whether ``ask`` begins the next turn of a finished ``session``, whose cache is then not worth moving to disk."""
+        base = self.copies.get(session)
+        if base is None or self._accounts[session].use is not Use.ENDED_COPY:
+            return False
+        return _has_layers(base, ask) and 2 * ask.shared > base.end
 
     def store_untrusted(self, ask: StorePiece) -> int:
         """Validate and store a KV chunk, and return its end position. For a snapshot, this is the snapshot's position."""
         rows, numbers = self.pieces.read_untrusted(ask), range(ask.layers.start, ask.layers.end)
+        self.drop_lost()
         copy = self.copies.get(ask.session)
         if copy is None or not all(layer in copy.layers for layer in numbers):
             raise Busy("no memory for this replicated KV cache")
-        self._reserve(ask.session, copy.growth_bytes(ask.layers, rows), self._accounts[ask.session])
-        if not rows.n:
-            copy.add_snapshots(ask.layers, rows.start, rows.snapshots)
-            self._book(ask.session)
-            return ask.start
-        if any(copy.layers[layer].end < rows.start for layer in numbers):
+        if rows.n and any(copy.layers[layer].end < rows.start for layer in numbers):
+            if copy.was_cut:
+                raise Busy("the disk has lost a part of this replicated KV cache")
             raise BadTensor(f"a piece from position {rows.start} leaves a gap in its copy")
-        try:
-            copy.append(ask.layers, rows)
-        finally:
-            self._book(ask.session)
+        with self._growing(ask.session, copy.growth_bytes(ask.layers, rows)):
+            if rows.n:
+                copy.append(ask.layers, rows)
+            else:
+                copy.add_snapshots(ask.layers, rows.start, rows.snapshots)
         return rows.start + rows.n
 
-    def _reserve(self, session: SessionId, more_bytes: int, account: Account) -> None:
-        """Free space for ``more_bytes`` of a replicated KV cache. Raises Busy, also if that has evicted the cache."""
-        if not self._ledger.reserve_copy(more_bytes, account) or session not in self.copies:
-            raise Busy("no memory for this replicated KV cache")
+    @contextmanager
+    def _growing(self, session: SessionId, more_bytes: int) -> Iterator[None]:
+        """Make space for the ``more_bytes`` that the block adds to a cache. Raises Busy, also if that evicts the cache."""
+        fits = self.ledger.fits_copy(more_bytes, self._accounts[session])
+        obstacle = "" if fits else self._disk_obstacle(more_bytes)
+        refusal = Busy(f"no memory for this replicated KV cache, and {obstacle or 'no space on the disk'}")
+        if obstacle and not (self.ledger.reserve_copy(more_bytes) and session in self.copies):
+            raise refusal
+        try:
+            yield
+        finally:
+            self._book(session)
+        if not (fits or obstacle):
+            self.ledger.settle(EvictionCause.COPY)
+        if session not in self.copies:
+            raise refusal
+
+    def _disk_obstacle(self, more_bytes: int) -> str:
+        """Return why the spill file cannot take ``more_bytes`` now, or "" if it can."""
+        if self._file is None:
+            return "this engine uses no disk"
+        while self._file.stored_bytes > _DISK_FACTOR * self.ledger.budget_bytes and self._drop_oldest_spilled():
+            pass
+        while True:
+            try:
+                self._file.flush(QUEUE_BYTES, self._disk_wait_s)
+                self._file.check(more_bytes)
+            except SpillSpaceShort as error:
+                if not self._drop_oldest_spilled():
+                    return str(self._file.warn(str(error)))
+            except SpillFailed as error:
+                return str(error)
+            else:
+                return ""
+
+    def _drop_oldest_spilled(self) -> bool:
+        """Discard the oldest spilled cache that no failover can need any more. Return False if there is none."""
+        old = (
+            (account.used_at, session)
+            for session, account in self._accounts.items()
+            if self.copies[session].spilled_end
+            and (
+                account.use is Use.RESTORED_COPY
+                or (account.use is Use.ENDED_COPY and self.ledger.now >= account.used_at + FAILOVER_GRACE_S)
+            )
+        )
+        if oldest := min(old, default=None):
+            self.end(oldest[1], keep=False)
+        return oldest is not None
+
+    def drop_lost(self) -> None:
+        """Remove from all caches what the spill file has lost."""
+        if self._file is not None and self._file.losses != self._losses:
+            self._losses = self._file.losses
+            for session, copy in self.copies.items():
+                copy.drop_lost()
+                self._book(session)
+
+    def spill_all(self) -> None:
+        """Move all caches to the spill file. Raises SpillFailed."""
+        for session in self.copies:
+            try:
+                self._spill(session, self.copies[session].nbytes, snapshots=True)
+            finally:
+                self._book(session)
+
+    def _spill(self, session: SessionId, wanted_bytes: int, *, snapshots: bool) -> None:
+        if self._file is not None:
+            self.copies[session].spill(self._file, wanted_bytes, snapshots=snapshots)
 
     def end(self, session: SessionId, *, keep: bool) -> None:
         """End a session's replication, and either ``keep`` its KV as evictable or discard it."""
         if session in self.copies and keep:
-            self._book(session, Use.ENDED_COPY).used_at = self._ledger.now
+            self._book(session, Use.ENDED_COPY).used_at = self.ledger.now
         elif session in self.copies:
             del self.copies[session]
             if account := self._accounts.pop(session, None):
-                self._ledger.release(account)
+                self.ledger.release(account)
 
     @contextmanager
     def handing_over(self, session: SessionId) -> Iterator[None]:
@@ -154,8 +242,7 @@ class ReplicationStore:
         Otherwise the session would evict other caches for memory that it shares with this one. The caller must hold a
         reference to the cache.
         """
-        account = self._accounts[session]
-        former_use = account.use
+        former_use = self._accounts[session].use
         self._book(session, Use.RESTORED_COPY)
         try:
             yield
@@ -180,17 +267,24 @@ class ReplicationStore:
 
     def _book(self, session: SessionId, use: Use | None = None) -> Account:
         if session not in self._accounts:
-            self._accounts[session] = Account(Use.COPY, partial(self._give_up, session), self._ledger.now)
-        self._ledger.book(self._accounts[session], self.copies[session].nbytes, use)
+            self._accounts[session] = Account(Use.COPY, partial(self._give_up, session), self.ledger.now)
+        self.ledger.book(self._accounts[session], self.copies[session].nbytes, use)
         return self._accounts[session]
 
-    def _give_up(self, session: SessionId, loss: Loss, _missing_bytes: int, _why: EvictionCause) -> int | None:
+    def _give_up(self, session: SessionId, loss: Loss, missing_bytes: int, _why: EvictionCause) -> int | None:
         copy = self.copies[session]
         if loss is Loss.STATE:
             del self.copies[session], self._accounts[session]
             return None
-        if loss is Loss.MARKS and (copy.marks or copy.recurrent):
+        if loss in (Loss.BLOCKS, Loss.RAM):
+            with suppress(SpillFailed):  # The file shows a warning, and the ledger evicts something else.
+                self._spill(session, missing_bytes, snapshots=loss is Loss.RAM)
+        elif loss is Loss.MARKS and (copy.marks or copy.recurrent):
             copy.drop_marks()
         else:
             copy.slide()
         return copy.nbytes
+
+
+def _has_layers(copy: ReplicatedCache, ask: BeginCopy) -> bool:
+    return copy.layers.keys() == set(range(ask.layers.start, ask.layers.end))

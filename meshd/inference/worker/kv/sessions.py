@@ -90,6 +90,13 @@ class Sessions(Generic[StateT]):
     def __len__(self) -> int:
         return len(self._table)
 
+    @property
+    def unfilled_bytes(self) -> int:
+        """The bytes that sessions have reserved for tokens that they have yet to compute."""
+        return sum(
+            max(0, each.account.size_bytes - each.state.bytes_for(each.state.have)) for each in self._table.values()
+        )
+
     def get(self, session: SessionId, layers: LayerRange) -> WorkerSession[StateT] | None:
         """Return the session's entry for exactly these ``layers``, or None."""
         return self._table.get((session, layers))

@@ -9,7 +9,7 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.errors import ModelRefused
 from meshd.inference.llama_engine import __main__ as engine
 from meshd.inference.llama_engine.kv.value_types import KV_F16, KV_Q8
-from meshd.inference.worker.calls.messages import WorkerConfig
+from meshd.inference.worker.calls.messages import LimitCaches, WorkerConfig
 from meshd.inference.worker.sleep import RetainedKv, Sleeper
 from meshd.inference.worker.stage import Item
 from meshd.models.formats.manifest import read_manifest
@@ -120,7 +120,7 @@ def test_a_spare_gives_the_same_bits_and_refuses_only_bad_scales_awake_and_aslee
     with whole(folder, builds[0], kv_type=KV_Q8) as in_memory:
         np.testing.assert_array_equal(logits(stage, PROMPT, PROMPT), logits(in_memory, PROMPT, PROMPT))
     rows = stage.read_rows(after_prompt(stage), stage.layers, 0, PROMPT)
-    for judge in (stage, Sleeper(stage, config, facts, RetainedKv(0, 0, 0, {}))._format):
+    for judge in (stage, Sleeper(stage, config, facts, RetainedKv(0, LimitCaches(None)))._format):
         for scale in (1.0, np.inf, -np.inf, np.nan):
             last = bytes(rows.planes[-1][:-34]) + np.float16(scale).tobytes() + b"\xff" * 32
             assert judge.is_finite(replace(rows, planes=[b"", *rows.planes[1:-1], last])) == np.isfinite(scale)

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.inference.llama_engine.kv import boundary_log
 from meshd.inference.llama_engine.kv.boundary_log import BLOCK_ROWS, BoundaryLog, LogStore
+from tests.inference.worker.disks import corrupt, fill_disks
 
 ROW_BYTES = 8
 LIMIT = 3 * BLOCK_ROWS * ROW_BYTES
@@ -20,7 +20,8 @@ ACTIONS = st.tuples(
 
 @pytest.fixture
 def store(tmp_path):
-    with closing(LogStore(ROW_BYTES, LIMIT, tmp_path)) as store:
+    store = LogStore(ROW_BYTES, LIMIT, tmp_path)
+    with closing(store.file):
         yield store
 
 
@@ -37,7 +38,8 @@ def filled(store, *, lag=1000, pinned=False):
 
 @given(st.lists(ACTIONS, max_size=25))
 def test_sessions_read_what_they_wrote_unless_it_was_released(tmp_path_factory, actions):
-    with closing(LogStore(ROW_BYTES, LIMIT, tmp_path_factory.getbasetemp())) as store:
+    store = LogStore(ROW_BYTES, LIMIT, tmp_path_factory.getbasetemp())
+    with closing(store.file):
         logs = [BoundaryLog(store) for _ in range(3)]
         written = [ROWS[:0]] * 3
         released = 0
@@ -55,8 +57,9 @@ def test_sessions_read_what_they_wrote_unless_it_was_released(tmp_path_factory, 
                 rows = ROWS[:count] + 1000 * number
                 logs[which].write(len(kept) + len(gap), rows)
                 written[which] = np.concatenate([kept, gap, rows])
-                if len(gap):  # The rows before a gap are lost if they share a block with those after it.
-                    start = len(kept) + len(gap)
+                start = len(kept) + len(gap)
+                # The rows before a gap are lost if they share a block with those after it.
+                if start and np.isnan(written[which][start - 1]).any():
                     written[which][start - start % BLOCK_ROWS : start] = np.nan
             assert store.ram_bytes <= LIMIT
         for log, rows in zip(logs, written, strict=True):
@@ -69,7 +72,7 @@ def test_sessions_read_what_they_wrote_unless_it_was_released(tmp_path_factory, 
 
 def test_rows_that_a_standby_covers_are_dropped_without_touching_the_disk(store):
     log = filled(store, lag=64)
-    assert store._file is None
+    assert not store.file.size_bytes
     assert log.read(0, 1) is None
     assert np.array_equal(log.read(900, 1000), ROWS[900:])
 
@@ -78,28 +81,29 @@ def test_rows_without_a_standby_stay_on_disk_until_one_covers_them(store):
     log = filled(store)
     assert np.array_equal(log.read(0, 1000), ROWS)
     log.release_before(1000)
-    store.trim()
-    assert store._file is None
+    store.file.flush(0, None)
+    store.file.trim()
+    assert not store.file.size_bytes
 
 
 def test_a_pinned_log_keeps_all_rows_until_its_session_ends(store):
     log = filled(store, lag=64, pinned=True)
     assert np.array_equal(log.read(0, 1000), ROWS)
+    store.file.flush(0, None)
     del log
-    assert (store.ram_bytes, store.disk_bytes) == (0, 0)
+    assert (store.ram_bytes, store.file.stored_bytes) == (0, 0)
 
 
 def test_a_full_disk_drops_rows_with_one_warning(store, monkeypatch, caplog):
-    monkeypatch.setattr(boundary_log, "_MIN_FREE_DISK_BYTES", 1 << 62)
+    fill_disks(monkeypatch)
     log = filled(store)
     assert log.read(0, 1) is None
     assert np.array_equal(log.read(900, 1000), ROWS[900:])
-    assert caplog.text.count("the disk is almost full") == 1
+    assert caplog.text.count("MB free") == 1
 
 
 def test_corrupted_rows_count_as_missing(store, caplog):
     log = filled(store)
-    store._file.seek(5)
-    store._file.write(b"\xff")
+    corrupt(store.file, 5)
     assert log.read(0, 1) is None
     assert "corrupted" in caplog.text

@@ -10,7 +10,8 @@ import pytest
 pytest.importorskip("llama_cpp")
 
 from meshd.errors import Busy, NeedRows
-from meshd.inference.llama_engine.kv import cell_pool, memory, plain, transfer_buffer
+from meshd.inference.llama_engine.kv import cell_pool, memory, plain
+from meshd.inference.worker.kv import spill_file
 from meshd.inference.worker.stage import Item
 from meshd.inference.worker.state import most_tokens
 from meshd.models.formats.manifest import read_manifest
@@ -130,7 +131,7 @@ def test_on_a_full_disk_the_pool_grows_in_memory_and_loses_no_session(tmp_path, 
     def full(**_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(transfer_buffer.tempfile, "TemporaryFile", full)
+    monkeypatch.setattr(spill_file.tempfile, "TemporaryFile", full)
     with monkeypatch.context() as scarce:
         scarce.setattr(device, "memory", lambda: device.Memory(0, MB))
         with pytest.raises(Busy, match=r"memory is too short.*No space left"):
@@ -180,7 +181,8 @@ def short_log(tmp_path, monkeypatch):
 
 def test_an_idle_stage_deletes_the_log_file_of_finished_sessions(short_log):
     short_log.forward(short_log.layers, np.array(IDS[:256]))
-    file = short_log.memory.logs._file
+    file = short_log.memory.logs.file._file
+    short_log.memory.logs.file.flush(0, None)
     short_log.rest()
     assert file.closed
 

@@ -10,10 +10,10 @@ import pytest
 pytest.importorskip("llama_cpp")
 
 from meshd.errors import Busy
-from meshd.inference.llama_engine.kv import transfer_buffer
 from meshd.inference.llama_engine.kv.parking_pool import chats_to_park
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.prefix import prompt_prefix
+from meshd.inference.worker.kv import spill_file
 from meshd.inference.worker.kv.ledger import COPIES
 from meshd.inference.worker.stage import Item
 from meshd.models.formats.manifest import read_manifest
@@ -132,7 +132,7 @@ def test_chats_that_take_turns_get_the_logits_of_a_fresh_session(folder, monkeyp
 @pytest.mark.slow
 @pytest.mark.parametrize("folder", ["llama", "glm-5.2", "deepseek-v4-flash"], indirect=True)
 def test_a_full_cache_neither_enlarges_the_pool_nor_exceeds_the_budget(folder, monkeypatch):
-    monkeypatch.setattr(transfer_buffer.tempfile, "TemporaryFile", lambda **_: pytest.fail("the disk was written"))
+    monkeypatch.setattr(spill_file.tempfile, "TemporaryFile", lambda **_: pytest.fail("the disk was written"))
     with loaded(folder, 4000) as stage:
         worker, budget = worker_of(stage), stage.memory.kv_bytes
         cells = pool_of(stage).cells
@@ -222,7 +222,7 @@ def test_a_parked_chat_survives_a_lack_of_both_ram_and_disk(folder, monkeypatch)
             chat(worker, seed, 128)
         with monkeypatch.context() as scarce:
             run_short_of_ram(scarce)
-            scarce.setattr(transfer_buffer.tempfile, "TemporaryFile", full)
+            scarce.setattr(spill_file.tempfile, "TemporaryFile", full)
             with pytest.raises(Busy, match="No space left"):
                 chat(worker, 0, 192)
         worker.sessions.drop("chat")

@@ -15,6 +15,7 @@ from meshd.inference.supervisor import compute
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.inference.worker.sleep import _are_finite
 from meshd.models.formats.manifest import read_manifest
+from meshd.planning.spare_memory import KvGrant
 from meshd.vocabulary import MB, LayerRange
 from tests.inference.llama.weights.damage import IDS, PROMPT, flip
 from tests.models.tiny_gguf import stored, tiny_gguf
@@ -66,14 +67,21 @@ def test_it_takes_over_from_a_copy_that_arrived_before_and_during_its_sleep(tmp_
             await spare.begin_copy(BeginCopy("t", LayerRange(2, 4)))
         with pytest.raises(NeedRows):
             await spare.export(Export("s", LAYERS, LAYERS, 0, 1, MB))
+        awake_tokens = spare.info.kv_tokens
+        spare.resize_kv(32 * MB)
+        await spare.resized()
+        assert spare.info.kv_tokens == awake_tokens
         assert not has_libraries(spare)
 
-        spare.limit_caches(spare.health().kv_held_bytes + MB // 4)  # too little for both the copy and its session
+        spare.limit_caches(KvGrant(0, 0))
+        spare.on_wants_memory(lambda: spare.limit_caches(KvGrant(0, MB // 4, spares_serve=True)))
         assert await spare.restore(Restore("s", LAYERS, "s", 0, PROMPT, PROMPT, 0)) == PROMPT
+        assert spare.health().wants_memory
+        assert spare.health().spill_bytes
         step = run(PROMPT, PROMPT + 1)
         assert (await compute(spare, step)).rows == (await compute(holder, step)).rows
 
-        spare.limit_caches(1000 * MB, occupied_bytes=1000 * MB)  # no weight stays in memory
+        spare.limit_caches(KvGrant(0, 0, spares_serve=True))  # no weight stays in memory
         flip(folder, "blk.2.ffn_down.weight")
         with pytest.raises(EngineFailed, match=r"damaged on this disk, in blk\.2\.ffn_down"):
             await compute(spare, run(PROMPT + 1, PROMPT + 2))
