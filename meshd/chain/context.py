@@ -9,7 +9,7 @@ does no I/O, and times are monotonic seconds.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -21,7 +21,7 @@ from meshd.models.sizes.kv_budget import kv_bytes_for, kv_type_of, tokens_held, 
 from meshd.planning.node_memory import legacy_context_limit
 from meshd.reconnect import RECONNECT_TIMEOUT_S
 from meshd.status import coverage
-from meshd.vocabulary import Q8, LayerRange, ModelSpec, NodeId
+from meshd.vocabulary import Q8, LayerRange, ModelSpec, NodeId, Offer
 
 # A context below this many tokens counts as short, because it is too small for documents and coding agents.
 SHORT_CONTEXT_TOKENS: Final = 32_768
@@ -63,6 +63,22 @@ def advertised_context(directory: Directory, digest: str, num_layers: int) -> in
     return max(tokens, _held_by_peers(directory, digest))
 
 
+def context_after_failure(
+    directory: Directory, digest: str, num_layers: int, spec: ModelSpec | None
+) -> tuple[int, int]:
+    """Return the longest chat that survives the loss of any one node, and the longest that the room holds now.
+
+    ``spec`` is None for a model that this node does not serve.
+    """
+    directory = directory.focused(digest)
+
+    def tokens_at(member: Member, layers: LayerRange) -> int:
+        return min(_tokens_at(member, layers, spec), spec.context) if spec else member.advert.offer.kv_tokens
+
+    tokens, nodes = _widest(directory, digest, num_layers, tokens_at)
+    return min([tokens, *(_widest(directory, digest, num_layers, tokens_at, node)[0] for node in nodes)]), tokens
+
+
 def _held_by_peers(directory: Directory, digest: str) -> int:
     """Return the length that peers remember from before a shortage, which a node that has just started cannot know."""
     offers = (peer.advert.offer for peer in directory.peers if peer.is_alive)
@@ -70,17 +86,28 @@ def _held_by_peers(directory: Directory, digest: str) -> int:
 
 
 def _widest(
-    directory: Directory, digest: str, num_layers: int, tokens_at: Callable[[Member, LayerRange], int]
+    directory: Directory,
+    digest: str,
+    num_layers: int,
+    tokens_at: Callable[[Member, LayerRange], int],
+    without: NodeId | None = None,
 ) -> tuple[int, frozenset[NodeId]]:
-    holders = [(tokens_at(member, layers), member.node_id, layers) for member, layers in _loaded(directory, digest)]
-    # Layers that no node has in memory can be run from disk by another node (a spare). Their context length is that of
-    # the spare's own in-memory layers.
-    holders += [
-        (spare.advert.offer.kv_tokens, spare.node_id, part)
-        for gap in _gaps(directory, digest, num_layers)
+    loaded = [(member, layers) for member, layers in _loaded(directory, digest) if member.node_id != without]
+    holders = [(tokens_at(member, layers), member.node_id, layers) for member, layers in loaded]
+    # Layers that no node has in memory can be run from disk by another node (a spare). While it serves, its context length
+    # is that of the node's own layers.
+    needed = [
+        (spare, part)
+        for gap in coverage.missing((layers for _, layers in loaded), LayerRange(0, max(num_layers, 1)))
         for spare in directory.spares(digest)
-        if spare.advert.offer.layers and (part := spare.advert.offer.layers.within(gap))
+        if spare.node_id != without and spare.advert.offer.layers and (part := spare.advert.offer.layers.within(gap))
     ]
+    for spare, part in needed:
+        tokens = spare.advert.offer.kv_tokens
+        if without is not None:
+            woken = {each.advert.offer.generation for each, _ in needed if each.node_id == spare.node_id}
+            tokens = _tokens_once_awake(directory.members[spare.node_id].advert.offer, woken)
+        holders.append((tokens, spare.node_id, part))
     missing, nodes = set(range(num_layers)), set()
     for tokens, node, layers in sorted(holders, reverse=True):
         if useful := missing.intersection(range(layers.start, layers.end)):
@@ -89,6 +116,20 @@ def _widest(
         if not missing:
             return tokens, frozenset(nodes)
     return 0, frozenset()
+
+
+def _tokens_once_awake(offer: Offer, woken: Collection[int]) -> int:
+    """Return a node's context length once its spares with the generations in ``woken`` serve.
+
+    A spare advertises the length that it would have alone. Older releases advertise none, and keep at least half of the
+    memory for sessions.
+    """
+    spares = [spare for spare in offer.spares if spare.generation in woken]
+    own_layers = len(offer.layers or ())
+    all_layers = own_layers + sum(len(spare.layers) for spare in spares)
+    token_layers = (spare.kv_tokens * (own_layers + len(spare.layers)) for spare in spares)
+    tokens = (min(token_layers) or offer.kv_tokens * own_layers // 2) // all_layers
+    return min(tokens, offer.kv_tokens or tokens)
 
 
 def _loaded(directory: Directory, digest: str) -> list[tuple[Member, LayerRange]]:

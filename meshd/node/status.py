@@ -248,6 +248,8 @@ class ThisNode:
             warnings=(
                 *(warning for each in self._engines() for warning in each.info.warnings),
                 *(warning for each in self._engines() if (warning := each.health().gpu_warning)),
+                *dict.fromkeys(warning for each in self._engines() if (warning := each.health().spill_warning)),
+                *(warning for each in hosts for warning in each.copies.warnings),
                 *(each.warning for each in self._hosts.shown() if each.warning),
                 *(warning for each in hosts for warning in each.admission.warnings),
                 *(warning for each in hosts for warning in each.pairing.warnings),

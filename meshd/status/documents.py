@@ -462,6 +462,11 @@ def describe_slowdown(slowdown: float) -> str:
     return f"answers from a disk, about {times} times slower" if times > 1 else "answers from a disk, a little slower"
 
 
+def describe_context_after_failure(after: int, before: int) -> str:
+    """Say that a failure shortens the context from ``before`` to ``after`` tokens."""
+    return f"only chats of up to {after} tokens survive the failure of a node, although the context is {before}"
+
+
 class HiveDocument(Struct, frozen=True, kw_only=True):
     """The response of ``GET /mesh/hive``, which shows which layers of one model the room holds.
 
@@ -480,6 +485,9 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
     single: list[tuple[int, int, str]]  # Each item is (start, end, name of the only holder).
     # Each item is a node and the slowdown factor if it fails, or None if the model would become unavailable.
     without: list[tuple[str, float | None]] = []
+    # This is the longest chat that survives the loss of any one node, or 0. Older releases omit it.
+    context_after_failure: int | UnsetType = UNSET
+    context_before_failure: int | UnsetType = UNSET  # This is set only if a failure would shorten the context.
     min_replicas: int
     status: str
     idle: bool = False
@@ -562,6 +570,12 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
         if (slowdown := self.slowdowns[name]) is not None:
             return describe_slowdown(slowdown)
         return next((each.reason for each in self.spare_pending or () if each.name == name), None)
+
+    def describe_shorter_context(self) -> list[str]:
+        """Return a line that says which chats survive a failure, unless all or none do."""
+        if self.context_before_failure is UNSET or self.context_after_failure is UNSET:
+            return []
+        return [describe_context_after_failure(self.context_after_failure, self.context_before_failure)]
 
     def describe_no_spare(self) -> list[str]:
         """Return a line for each node in ``no_spare`` that says why it keeps no spare layers on its disk."""

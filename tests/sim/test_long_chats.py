@@ -57,6 +57,30 @@ async def test_a_chat_that_outgrows_the_survivor_gets_an_error_that_names_the_lo
 
 
 @long_story
+async def test_the_room_states_which_chats_survive_and_warns_of_a_longer_one(script):
+    entry, other = await script.build(HALVES, spares=True)
+    await trio.sleep(2)
+    hive = await call(entry, "/mesh/hive")
+    surviving = hive["context_after_failure"]
+    assert 0.4 * script.context < surviving < hive["context_before_failure"] == script.context
+    warnings = []
+
+    async def look():
+        warnings.append([each for each in (await call(entry, "/status"))["warnings"] if "not protected" in each])
+
+    await script.chat(entry, 0.9, look)
+    await look()
+    attempt = await script.chat(entry, (surviving - 20) / script.context, look, other.kill)
+    assert recoveries(attempt) == [("reset", True)]
+    await script.chat(entry, 0.1, look)
+    too_long, idle, protected, alone = warnings
+    assert f"longer than the {surviving} tokens" in too_long[0]
+    assert idle == protected == []
+    assert "replication to n2 has failed" in alone[0]
+    assert (await call(entry, "/mesh/hive"))["context_after_failure"] == 0
+
+
+@long_story
 async def test_a_long_prompt_waits_while_a_short_chat_runs_on_the_spare(script):
     entry, other = await script.build(HALVES, spares=True)
     async with trio.open_nursery() as nursery:

@@ -282,6 +282,12 @@ class HopSession:
         return {self.entry, self.upstream, *(hop.node_id for hop in self._latest.plan.route)}
 
     @property
+    def runs_only_here(self) -> bool:
+        """Whether this node runs the previous stage, if there is one, and all later stages."""
+        nodes = {hop.node_id for hop in self._latest.plan.route}
+        return nodes | ({self.upstream} if self.layers.start else set()) == {self.stage.node_id}
+
+    @property
     def computing(self) -> bool:
         """Whether the engine is working on a call from this hop."""
         return self._running is not None or self._restoring is not None

@@ -16,7 +16,7 @@ Live sessions share memory by *wound-wait* (Rosenkrantz et al., 1978), with thei
 recomputed later. If only higher-priority sessions hold memory, it first tries other replicas and then queues here, and
 no lower-priority session starts meanwhile. All hops use the same order, so the top session always makes progress,
 without deadlock or livelock. Slots are preempted in the same order. Sessions from older releases have no rank, and
-never wait, preempt or get preempted.
+never wait, preempt or get preempted. A session that fails over waits like any other, and is then restored.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from meshd.chain.messages import (
     Void,
 )
 from meshd.chain.relay.hop import HopSession
-from meshd.chain.relay.memory_queue import MemoryQueue, Priority
+from meshd.chain.relay.memory_queue import Job, MemoryQueue, Priority
 from meshd.chain.transcript import Transcript
 from meshd.inference.engine import Computed, Ran
 from meshd.signals import Signal
@@ -278,7 +278,7 @@ class HopTable:
         if isinstance(job, Compute) and job.run.is_draft_only:
             hop = self.hop(job.session, job.layers)
             return hop.guessed(job.ticket, outcome) if hop and isinstance(outcome, Ran) else []
-        if not isinstance(job, Compute) or job is not self._queue.trying:
+        if not isinstance(job, Job) or job is not self._queue.trying:
             return self._settle(job, outcome, now)
         self._queue.tried(job)
         effects = self._settle(job, outcome, now)
@@ -293,18 +293,18 @@ class HopTable:
         hop = state.hops.get(job.layers) if state else None
         if hop is None:
             return []
-        if isinstance(job, TakeOver):
-            return hop.restored(job.ticket, outcome.have if isinstance(outcome, CachedPrefix) else 0, now)
         effects: list[Effect]
         match outcome:
+            case RunFailed(why=LossReason.FULL) if isinstance(job, Job):
+                effects = self._no_memory(job, hop, outcome.detail, now)
+            case _ if isinstance(job, TakeOver):
+                effects = hop.restored(job.ticket, outcome.have if isinstance(outcome, CachedPrefix) else 0, now)
             case Ran():
                 effects = hop.computed(job.ticket, outcome, now)
             case LoggedRows():
                 effects = hop.log_read(job.ticket, outcome.rows, now)
             case Missing() if isinstance(job, Compute):
                 effects = hop.needs(job.ticket, outcome.have, now)
-            case RunFailed(why=LossReason.FULL) if isinstance(job, Compute):
-                effects = self._no_memory(job, hop, outcome.detail, now)
             case RunFailed() if isinstance(job, Compute):
                 effects = hop.failed(job.ticket, outcome.why, outcome.detail, now)
             case Missing():
@@ -557,10 +557,10 @@ class HopTable:
 
     # --- memory pressure ----------------------------------------------------------------------------------------------
 
-    def _no_memory(self, job: Compute, hop: HopSession, detail: str, now: float) -> list[Effect]:
-        """Handle a forward pass that the engine refused for lack of memory.
+    def _no_memory(self, job: Job, hop: HopSession, detail: str, now: float) -> list[Effect]:
+        """Handle a forward pass or a restore that the engine refused for lack of memory.
 
-        If an abandoned or lower-priority session can be evicted, the pass is retried. Otherwise it waits or fails.
+        If an abandoned or lower-priority session can be evicted, it is retried. Otherwise it waits or fails.
         """
         state = self._sessions[job.session]
         waiting = {run.session for run in self._queue}
@@ -571,15 +571,29 @@ class HopTable:
         ]
         if going := self._longest_silent(now, beside=state):
             effects = self._forget(going)
-        elif last := self._preemption_victim(job.session, state.rank, holders):
+        elif not self._can_wait_its_turn(job, holders) and (
+            last := self._preemption_victim(job.session, state.rank, holders)
+        ):
             effects = [*self._preempt(last), Forget(last, self._sessions[last].computed())]
         elif holders and state.rank:
             return self._wait(job, hop, detail, now)
+        elif isinstance(job, TakeOver):
+            return hop.restored(job.ticket, 0, now)
         else:
             failed = hop.failed(job.ticket, LossReason.FULL, detail, now, passing=self.reclaim(hop.reserved))
             return [*self._vacate_unused_spares(now), *failed]
         self._queue.hold_place(job, state.rank)
         return [*effects, job]
+
+    def _can_wait_its_turn(self, job: Job, holders: Iterable[SessionId]) -> bool:
+        """Return whether a restore may wait even for the lower-priority sessions among ``holders``.
+
+        Its replicated cache keeps while it waits, but theirs would be recomputed. Waiting cannot deadlock if it holds no
+        memory, and all of them run only on this node.
+        """
+        states = [self._sessions[session] for session in (job.session, *holders)]
+        is_local = all(hop.runs_only_here for state in states for hop in state.hops.values())
+        return isinstance(job, TakeOver) and is_local and not states[0].has_rows
 
     def _vacate_unused_spares(self, before: float) -> list[Effect]:
         """End the stages on spares that have been off their routes since ``before``, which returns the spares' memory.
@@ -598,9 +612,9 @@ class HopTable:
         self._stop_waiting(hop.session)
         return Vacate(hop.session, hop.stage.generation)
 
-    def _wait(self, job: Compute, hop: HopSession, detail: str, now: float) -> list[Effect]:
+    def _wait(self, job: Job, hop: HopSession, detail: str, now: float) -> list[Effect]:
         state = self._sessions[job.session]
-        if not state.queues:
+        if not (state.queues or isinstance(job, TakeOver)):  # No other replica has what a restore waits for.
             return hop.failed(job.ticket, LossReason.FULL, detail, now, passing=True)
         self._queue.add(job, state.rank)
         return []

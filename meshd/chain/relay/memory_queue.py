@@ -7,10 +7,12 @@ The engine does not signal when memory is freed, so the first run is simply retr
 from __future__ import annotations
 
 from collections.abc import Container, Iterator
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
-from meshd.chain.effects import Compute
+from meshd.chain.effects import Compute, TakeOver
 from meshd.vocabulary import LayerRange, SessionId
+
+Job: TypeAlias = Compute | TakeOver
 
 
 class Priority(NamedTuple):
@@ -22,44 +24,44 @@ class Priority(NamedTuple):
 
 class _Waiter(NamedTuple):
     priority: Priority
-    run: Compute
+    run: Job
 
 
 class MemoryQueue:
-    """The priority queue of forward passes (runs) that are waiting for memory.
+    """The priority queue of forward passes and restores (runs) that are waiting for memory.
 
-    It holds the passes that the engine refused for lack of memory, and lower-priority ones that must not overtake them.
+    It holds the runs that the engine refused for lack of memory, and lower-priority ones that must not overtake them.
     """
 
     def __init__(self) -> None:
         self._waiting: dict[int, _Waiter] = {}  # The key is the id (ticket) of the engine call.
-        self.trying: Compute | None = None  # This queued run is currently being retried in the engine.
+        self.trying: Job | None = None  # This queued run is currently being retried in the engine.
         self.turns = 0  # This counts the retries so far.
 
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def __iter__(self) -> Iterator[Compute]:
+    def __iter__(self) -> Iterator[Job]:
         return (waiter.run for waiter in self._waiting.values())
 
-    def __contains__(self, run: Compute) -> bool:
+    def __contains__(self, run: Job) -> bool:
         return run.ticket in self._waiting
 
     def has_earlier(self, priority: Priority) -> bool:
         """Return whether a higher-priority run is waiting."""
         return any(waiter.priority < priority for waiter in self._waiting.values())
 
-    def add(self, run: Compute, rank: int) -> None:
+    def add(self, run: Job, rank: int) -> None:
         """Add a run to the queue."""
         self._waiting[run.ticket] = _Waiter(Priority(rank, run.session), run)
 
-    def hold_place(self, run: Compute, rank: int) -> None:
+    def hold_place(self, run: Job, rank: int) -> None:
         """Queue ``run`` as being retried now, so that no lower-priority run takes the memory that was freed for it."""
         if self.trying is None:
             self.add(run, rank)
             self.trying = run
 
-    def try_next(self) -> list[Compute]:
+    def try_next(self) -> list[Job]:
         """Return a list with the highest-priority run to retry, or an empty list if none waits or a retry is in progress."""
         if self.trying is not None or not self._waiting:
             return []
@@ -67,7 +69,7 @@ class MemoryQueue:
         self.trying = min(self._waiting.values(), key=lambda waiter: waiter.priority).run
         return [self.trying]
 
-    def tried(self, run: Compute) -> None:
+    def tried(self, run: Job) -> None:
         """Remove a run from the queue after its retry. If the engine refused it again, the caller must add it back."""
         self.trying = None
         del self._waiting[run.ticket]

@@ -41,8 +41,10 @@ from meshd.inference.breakpoints import TURN_BREAKPOINT_TOLERANCE, Marks, marks_
 from meshd.inference.engine import Engine, Export, Exported, ExportSnapshot, Opening, Ran, Run
 from meshd.inference.served import ServedModel
 from meshd.links.codec import MAX_POSITION
+from meshd.links.frame import clip
 from meshd.links.interface import Links, Stream
 from meshd.models.sizes.experts import has_experts
+from meshd.status.coverage import format_ranges, missing
 from meshd.ticks import Rounds
 from meshd.vocabulary import MB, Hop, NodeId
 
@@ -66,6 +68,7 @@ _POST_STEP_DELAY_S: Final = 0.003
 # This delay lets a client's immediate follow-up request arrive before background replication starts.
 _FOLLOW_UP_DELAY_S: Final = 0.05
 _CAUGHT_UP_LAG_TOKENS: Final = 128  # A standby that lags by at most this many positions counts as caught up.
+_PROTECTED_LAG_TOKENS: Final = 256  # A response counts as unprotected if a failover would recompute more tokens.
 # A slow stage sends its new tokens in groups of at least this size. A CPU recomputes so few in about the time of one.
 _MIN_PIECE_TOKENS: Final = 4
 # This many new tokens are always sent, however large the batch or busy the standby.
@@ -107,6 +110,7 @@ class _ReplicatedHop:
     feeds: dict[Hop, _StandbyStream] = field(default_factory=dict)
     # This maps each failed standby to its next retry time and its current backoff in seconds.
     failed: dict[NodeId, tuple[float, float]] = field(default_factory=dict)
+    last_failure: str = ""  # This names the standby that has failed last, and the cause.
     preferred: frozenset[NodeId] = frozenset()  # These nodes were the conversation's most recent standbys.
     # The standbys are selected again only if the member list or the excluded nodes differ from this saved value.
     placed: object = None
@@ -199,6 +203,17 @@ class CopySender:
     def behind(self) -> int:
         """The replication lag, in token positions, summed over all running sessions."""
         return sum(self._behind(one) for one in self._replicated.values() if one.feeds and self._runs(one.hop))
+
+    def why_unprotected(self, hop: HopSession) -> str:
+        """Return why a failure of this node would cost a running hop its KV cache, or "" if it would not."""
+        if (one := self._replicated.get(hop)) is None:
+            return ""
+        if gaps := missing([standby.layers for standby in one.feeds], hop.layers):
+            is_backing_off = any(trio.current_time() < until for until, _ in one.failed.values())
+            return one.last_failure if is_backing_off else f"no other node can take over layers {format_ranges(gaps)}"
+        if not one.unread_rows and self._behind(one) > _PROTECTED_LAG_TOKENS:
+            return one.last_failure or "the network or the standby's disk does not keep up with the replication"
+        return ""
 
     def _behind(self, one: _ReplicatedHop) -> int:
         engine = self._engine_of(one.hop)
@@ -599,6 +614,8 @@ class CopySender:
                 RETRY_BACKOFF_S[1], max(RETRY_BACKOFF_S[0], 2 * one.failed.get(standby.node_id, (0.0, 0.0))[1])
             )
             one.failed[standby.node_id] = trio.current_time() + pause_s, pause_s
+            cause = clip(error.message) if isinstance(error, MeshdError) else "it does not respond"
+            one.last_failure = f"replication to {self._roster.directory.label(standby.node_id)} has failed: {cause}"
             one.placed = None
             _close(one, standby)
             one.due.set()

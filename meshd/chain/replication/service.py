@@ -10,6 +10,7 @@ from typing import Final
 import trio
 
 from meshd.background_policy import Activity
+from meshd.chain.context import context_after_failure
 from meshd.chain.relay.hop import HopSession
 from meshd.chain.replication.messages import CopyOffer
 from meshd.chain.replication.placement import compatible
@@ -18,7 +19,7 @@ from meshd.chain.replication.settings import CopySettings
 from meshd.chain.replication.snapshots import export_snapshot
 from meshd.chain.replication.standby import Standby
 from meshd.chain.service import ChainService
-from meshd.directory import Roster
+from meshd.directory import Directory, Roster
 from meshd.errors import BadTensor, DeadlineExceeded, MeshdError, NotReady, RangeNotHeld
 from meshd.eventlog import EventLog
 from meshd.inference.engine import Engine, Export, Ran, Run, StorePiece
@@ -64,6 +65,8 @@ class CopyService:
         self._spare_stepped = trio.Event()
         self._migrations: dict[Stream, CopyOffer] = {}  # These sessions are moving here from a peer's spare.
         self.standby = Standby(settings, self.counters, reclaim)
+        self._has_had_peers = bool(roster.directory.peers)
+        roster.changed.subscribe(self._note_peers)
         if served.copies:
             chain.steps.subscribe(self.sender.stepped)
             chain.steps.subscribe(self._note_step)
@@ -73,6 +76,27 @@ class CopyService:
     def behind(self) -> int:
         """The replication lag in token positions, reported as ``copies_behind`` in ``/status``."""
         return self.sender.behind
+
+    @property
+    def warnings(self) -> list[str]:
+        """The reasons why this node's running requests would not survive a failure unharmed.
+
+        A node that has never had a peer reports none.
+        """
+        directory, spec = self._roster.directory, self._served.spec
+        hops = [hop for hop in self._hops if hop.have and not self._hops.orphaned(hop.session)]
+        if not (hops and spec and self._has_had_peers):
+            return []
+        if self._served.layout:
+            reasons = [reason for hop in hops if (reason := self.sender.why_unprotected(hop))]
+        else:
+            reasons = ["its KV cache is not replicated" + ("" if self._served.copies else " (--no-copies)")]
+        surviving, _ = context_after_failure(directory, spec.digest, spec.num_layers, spec)
+        if 0 < surviving < max(max(hop.have, hop.transcript.prompt_len) for hop in hops):
+            reasons.append(f"it is longer than the {surviving} tokens that the other nodes could hold")
+        return [
+            f"a request for {spec.name} is not protected against a node failure: {why}" for why in sorted({*reasons})
+        ]
 
     async def run(self) -> None:
         """Replicate KV state until cancelled."""
@@ -92,6 +116,9 @@ class CopyService:
                 await self.standby.serve(engine, peer, arith, offer, stream)
             finally:
                 self._end_migration(stream)
+
+    def _note_peers(self, directory: Directory) -> None:
+        self._has_had_peers = self._has_had_peers or bool(directory.peers)
 
     def _end_migration(self, stream: Stream) -> None:
         if self._migrations.pop(stream, None):

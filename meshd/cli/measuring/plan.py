@@ -222,7 +222,7 @@ def plan(
             faster = faster_settings(pace, settings, lambda other: pace_of(planned(replace(room, settings=other))))
             _say(*pace.lines(), *faster)
         if failure:
-            _say(*failure.lines())
+            _say(*failure.lines(found.context))
         _print_draft(small, found, names)
         _print_gains(found, more, speedup)
     if not found.covered:

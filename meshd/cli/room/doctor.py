@@ -113,6 +113,10 @@ def shown(documents: Documents, found: Sequence[Finding]) -> RenderableType:
             if whole
             else "  some of the model's layers are missing already"
         ]
+    for hive in hives:
+        gone += [
+            f"  {hive.model}: {line}" if documents.others else f"  {line}" for line in hive.describe_shorter_context()
+        ]
     lines += map(Text, gone)
     if documents.serving and not documents.hive.missing:
         lines.append(Text(f"\nwhat if one more device, like the fastest, serves {documents.hive.model}"))

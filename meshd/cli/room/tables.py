@@ -245,8 +245,9 @@ def _without_each(hive: HiveDocument, gateways: Sequence[str]) -> list[str]:
     ]
     lines += map(gateway_loss_words, gateways)
     if hive.is_whole and hive.nodes > len({*hive.slowdowns, *gateways}):
-        lines.append(f"without any {'other' if lines else 'one'} device: nothing changes")
-    return lines
+        effect = "the model keeps running" if hive.describe_shorter_context() else "nothing changes"
+        lines.append(f"without any {'other' if lines else 'one'} device: {effect}")
+    return [*lines, *hive.describe_shorter_context()]
 
 
 def routes_table(document: Mapping[str, Any]) -> RenderableType:

@@ -303,6 +303,7 @@ class StageLoader:
             yields=bool(config.yield_),
             cuts=inner_boundaries(self._roster.directory, spec.digest, layers),
             embeds=self._local.embedder is not None,
+            state_folder=config.state,
         )
 
     async def _disk_options(self, layers: LayerRange) -> WorkerOptions:

@@ -255,6 +255,7 @@ class Replica:
         # The last engine's milliseconds per layer, for 1 and for 64 tokens, are kept so that the next plan can balance
         # the layers.
         self._speeds = 0.0, 0.0
+        self._usual = 0, 0  # These are the number of layers and the context of the last engine before any takeover.
         self.kv = ModelKv(local.spec, served, local.surveyed_states)
         self._progress = LoadingLog(log)
 
@@ -363,11 +364,26 @@ class Replica:
 
     def resize(self, kv_bytes: int, *, may_defer: bool) -> None:
         """Set the KV budget. With ``may_defer``, a budget that shortens the context is only advertised for now."""
+        self.kv.keep_context(0 if may_defer else self._context_to_keep())
         is_deferred = may_defer and self.loses_context(kv_bytes)
         if not is_deferred:
             self.kv.resize(kv_bytes)
         if is_deferred or self._served.context_limit:
             self._served.limit_context(self._context_with(kv_bytes))
+
+    def _context_to_keep(self) -> int:
+        """Return the context that the room had before this node took over a lost peer's layers, or 0.
+
+        It is kept until the node loads no more layers than before, or another model needs the memory.
+        """
+        layers, tokens = self._usual
+        if max(map(len, self.in_memory)) > layers and (
+            kept := self.kv.kept_tokens or min(tokens, self._served.held_context)
+        ):
+            return kept
+        if (engine := self._served.engine) is not None and len(self.in_memory) == 1:
+            self._usual = len(engine.info.layers), self._context_with(self.kv.total_bytes)
+        return 0
 
     def loses_context(self, kv_bytes: int) -> bool:
         """Return whether the running engine would hold a shorter context if the KV budget fell to ``kv_bytes``."""

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from msgspec import UNSET, structs
 
-from meshd.chain.context import best_route, context_with_q8
+from meshd.chain.context import best_route, context_after_failure, context_with_q8
 from meshd.chain.routing.offline_holders import gone_holders, gone_report
 from meshd.chain.routing.splits import can_split
 from meshd.directory import Directory, Member, trial_progress
@@ -71,6 +71,8 @@ def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
         return directory.label(member.node_id)
 
     no_trial = {name(member): member.advert.offer.no_trial for member in serving if member.advert.offer.no_trial}
+    is_own = spec is not None and spec.digest == hive.digest
+    after_failure, context = context_after_failure(directory, hive.digest, hive.num_layers, spec if is_own else None)
     document = HiveDocument(
         model=hive.model or None,
         digest=hive.digest or None,
@@ -86,6 +88,8 @@ def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
             if stage.replicas == 1
         ],
         without=[(directory.label(node), slowdown) for node, slowdown in hive.slowdowns(directory).items()],
+        context_after_failure=after_failure,
+        context_before_failure=context if 0 < after_failure < context else UNSET,
         min_replicas=hive.min_replicas,
         status=hive.status,
         idle=hive.idle,
@@ -111,7 +115,6 @@ def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
         no_spare=list(spare_report.no_spare(directory, hive)) or UNSET,
     )
     gaps = [] if hive.idle else document.absent
-    is_own = spec is not None and spec.digest == hive.digest
     awaits_plan = is_own and bool(gaps) and not document.arriving and facts.state == ModelState.STARTING
     awaits_memory = hive.idle and is_awaited(serving)
     summary = _ASSIGNING_LAYERS_SUMMARY if awaits_plan or awaits_memory else document.summarised()

@@ -232,6 +232,9 @@ class SpareService:
     async def _turn(self, nursery: trio.Nursery) -> None:
         await self._close_dead_engines()
         use = await self._store.measure()
+        # Replicated KV caches may use the space that spares leave free, and must not displace them.
+        spill_bytes = sum(engine.health().spill_bytes for engine in self._served.engines)
+        use = replace(use, left_bytes=use.left_bytes + spill_bytes)
         whole = self._local.spec.whole
         if self._served.stage.layers != whole and not self._is_last(whole):
             await self._store.note_pooled()

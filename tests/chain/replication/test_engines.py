@@ -10,11 +10,14 @@ import pytest
 from meshd.errors import BadTensor
 from meshd.inference.engine import BeginCopy, Export, Exported, Opening, StorePiece
 from meshd.inference.prefix import prompt_prefix
+from meshd.inference.worker.kv.ledger import COPIES
+from meshd.inference.worker.kv.spill_file import SpillFile
 from meshd.models.sizes.offload import GpuLimit
 from meshd.vocabulary import MB, LayerRange
 from tests.chain.replication.faults import sealed
 from tests.chain.replication.workers import COPIED, END, IDS, PROMPT, Worker, there_and_back
 from tests.inference.worker.counting_stage import Bench
+from tests.inference.worker.disks import corrupt
 
 
 @pytest.fixture
@@ -53,6 +56,30 @@ def test_a_pool_that_is_full_of_conversations_shrinks_for_a_copy(llama_stages):
     assert standby.restore(layers, COPIED) == COPIED
     assert len(sessions.prefixes)
     np.testing.assert_array_equal(*(each.step(layers, COPIED, IDS[COPIED:END]) for each in (primary, standby)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("damaged", [None, 0.5, 1.0])
+@pytest.mark.parametrize(
+    ("architecture", "paged"), [("llama", True), ("llama", False), ("gemma3", True), ("qwen35", True)]
+)
+def test_a_spilled_cache_is_restored_as_far_as_the_disk_is_intact(llama_stages, tmp_path, architecture, paged, damaged):
+    layers = LayerRange(0, 4)
+    make = llama_stages(architecture, paged=paged)
+    with closing(SpillFile([tmp_path], "caches")) as file:
+        primary, standby = Worker(make(layers)), Worker(make(layers), file=file)
+        standby.ledger.limit_bytes = 0
+        primary.step(layers, 0, IDS[:COPIED])
+        primary.copy_to(standby, layers, layers, COPIED)
+        assert not standby.ledger.total(*COPIES)
+        if damaged:
+            corrupt(file, int(damaged * ((file.size_bytes >> 16) - 1)) << 16)
+        have = standby.restore(layers, COPIED)
+        assert have == COPIED or damaged
+        assert bool(file.warning) == bool(damaged)
+        if have < COPIED:
+            standby.step(layers, 0, IDS[:COPIED])
+        np.testing.assert_array_equal(*(each.step(layers, COPIED, IDS[COPIED:END]) for each in (primary, standby)))
 
 
 COMMON = ["llama", "gpt-oss", "gemma3", "gemma4", "qwen35", "qwen3next"]

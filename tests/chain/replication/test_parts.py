@@ -12,7 +12,7 @@ from meshd.chain.replication.placement import standbys
 from meshd.chain.steps import pack_ids
 from meshd.chain.transcript import Transcript
 from meshd.directory import Directory, Member
-from meshd.errors import BadTensor, Busy
+from meshd.errors import BadTensor
 from meshd.inference.engine import BeginCopy, StorePiece
 from meshd.inference.hash_engine.stage import HashStage
 from meshd.inference.worker.kv.ledger import COPIES, KvLedger
@@ -104,24 +104,3 @@ def test_a_next_turn_never_holds_two_copies_where_only_one_has_room(space_bytes,
     assert store.begin(BeginCopy("new", LAYERS, 0, "old", 120)) == 120
     assert list(store.copies) == kept
     assert max(most_bytes) <= space_bytes
-
-
-@pytest.mark.parametrize(("space_bytes", "occupied_bytes"), [(5000, 0), (MB, MB - 5000)])
-def test_a_spare_does_not_double_a_running_copy_without_room_even_for_a_moment(
-    monkeypatch, space_bytes, occupied_bytes
-):
-    form = HashStage(HashModel(2).spec, LAYERS)
-    ledger = KvLedger(space_bytes, borrows=True)
-    ledger.occupied_bytes = occupied_bytes
-    store = ReplicationStore("m", form, ledger)
-    store.begin(BeginCopy("old", LAYERS))
-    store.store_untrusted(
-        StorePiece("old", LAYERS, 0, sealed(["m", "old", [0, 2], [0, 100, [bytes(1600)] * 2, b"", []]]))
-    )
-    next_turn = BeginCopy("new", LAYERS, 0, "old", 100)
-    monkeypatch.delattr("meshd.inference.worker.kv.replicated_cache.ReplicatedCache.inherit")
-    with pytest.raises(Busy):
-        store.begin(next_turn)
-    monkeypatch.undo()
-    store.end("old", keep=True)
-    assert store.begin(next_turn) == 100

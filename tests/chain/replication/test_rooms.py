@@ -65,6 +65,29 @@ async def test_a_death_costs_a_few_rows_whatever_the_ranges(ranges, route, victi
         await room.quiet()
 
 
+@pytest.mark.parametrize("is_older", [True, False])
+@virtual
+async def test_a_failover_to_a_full_replica_waits_its_turn_and_recomputes_nothing(is_older, monkeypatch):
+    """The standby keeps replicated caches without memory, as one with a disk does."""
+    monkeypatch.setattr("meshd.inference.worker.kv.replicated_cache.ReplicatedCache.nbytes", 0)
+    monkeypatch.setattr("meshd.inference.worker.kv.replicated_cache.ReplicatedCache.growth_bytes", lambda *_: 0)
+    async with room_of(WHOLE) as room:
+        await room.add(2, WHOLE, step_ms=40.0, kv_bytes=1400 * len(WHOLE) * spec().kv_bytes_per_token_layer)
+        other = PROMPT[::-1]
+        rows = computed(room)
+
+        async def beside():
+            await trio.sleep(0.1 if is_older else 0.0)
+            assert (await room.ask(ENTRY, over(2, prompt=other))).tokens == reference(other, TOKENS, LAYERS)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(beside)
+            await trio.sleep(0.0 if is_older else 0.1)
+            (recovery,) = await struck(room, over(1), {40: lambda: (room.kill(1), rows.clear())})
+        assert recovery.stall_ms > 1000
+        assert max(rows) <= FEW
+
+
 @virtual
 async def test_the_replacement_is_copied_in_turn_and_so_is_a_newcomer():
     async with room_of(FRONT, BACK, BACK) as room, trio.open_nursery() as nursery:

@@ -22,14 +22,16 @@ IDS = np.random.default_rng(3).integers(3, 90, 3000)
 
 
 class Worker:
-    def __init__(self, stage, budget=256 * MB):
+    def __init__(self, stage, budget=256 * MB, file=None):
         assert stage.layout
         self.stage = stage
         self.ledger = KvLedger(budget, pool=stage if isinstance(stage, PooledStage) else None)
         if isinstance(stage, PooledStage):
             stage.before_growth = self.ledger.fit_stage
         self.sessions = Sessions(self.ledger, new=stage.state)
-        self.copies = WorkerReplication(stage, self.sessions, WorkerConfig("", stage.layers, digest="digest"))
+        self.copies = WorkerReplication(
+            stage, self.sessions, WorkerConfig("", stage.layers, digest="digest"), file=file
+        )
 
     def ask(self, request, shape=Positions):
         return shape.read_untrusted(self.copies.answer(request.message(), 0.0))

@@ -52,6 +52,24 @@ def test_the_cost_depends_on_the_replicas_and_the_settings(plan, tmp_path, nodes
     assert expected in plan("hash:10", nodes)
 
 
+@pytest.mark.parametrize(("nodes", "surviving"), [("2000,2000", 32768), ("2000", 0)])
+def test_the_whole_context_or_none_of_it_needs_no_remark(plan, nodes, surviving):
+    found = plan("hash:10", nodes, "--json")
+    assert found["failure"]["context_after_failure"] == min(surviving, found["context_length"])
+    assert "survive the failure" not in plan("hash:10", nodes)
+
+
+@pytest.mark.gguf
+@pytest.mark.slow
+def test_only_survivors_that_shed_weights_keep_the_context(plan, real_shapes, tmp_path):
+    path = real_shapes.write_header("minimax-m2.7", tmp_path / "large.gguf")
+    size = f"{int(path.stat().st_size / 2 / 0.75) >> 20}"
+    shedding = plan(path, f"{size},{size}", "--json")
+    assert shedding["failure"]["context_after_failure"] == shedding["context_length"]
+    (tmp_path / "meshd.toml").write_text('kernels = "library"', encoding="utf-8")
+    assert "tokens survive the failure of a node, although the context is" in plan(path, f"{size},{size}")
+
+
 @pytest.mark.gguf
 @pytest.mark.slow
 def test_a_file_of_200_gb_is_planned_without_importing_it(plan, real_shapes, tmp_path):

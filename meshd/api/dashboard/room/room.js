@@ -162,9 +162,14 @@ function soleGateways({ open_ports = [] }, present) {
 function redundancy(hive, present, gateways) {
   const devices = count(present.length, "device");
   if (present.length === 1) return `${devices}. Invite another device to run larger models, or as a backup.`;
-  if (!gateways.length) return `${devices}. ${afterFailure(hive, "any one")}`;
+  if (!gateways.length) return `${devices}. ${afterFailure(hive, "any one")}${shorterContext(hive)}`;
   const warning = `If the gateway ${gateways.join(" or ")} fails, remote devices may be disconnected.`;
-  return `${devices}. ${warning} ${afterFailure(hive, "another device")}`;
+  return `${devices}. ${warning} ${afterFailure(hive, "another device")}${shorterContext(hive)}`;
+}
+
+function shorterContext({ context_after_failure: after, context_before_failure: before }) {
+  if (!before) return "";
+  return ` Only chats of up to ${after.toLocaleString("en")} tokens survive that, although the context is ${before.toLocaleString("en")}.`;
 }
 
 function afterFailure(hive, subject) {
