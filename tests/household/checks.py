@@ -104,10 +104,10 @@ def _moves(device):
 
 
 def has_taken_over(device):
-    """Return whether a node has widened its range to close a gap, and still holds that range."""
+    """Return whether a node has widened its range to close a gap, and still has that range in memory."""
     moves = [(LayerRange(*move["layers"]), move["why"]) for move in _moves(device)]
     widened = (now for (before, _), (now, why) in pairwise(moves) if why == "gap" and len(now) > len(before))
-    return any(moves[-1][0].covers(layers) for layers in widened)
+    return any(moves[-1][0].covers(layers) or _has_narrowed(device) for layers in widened)
 
 
 def _has_narrowed(device):

@@ -1,5 +1,6 @@
 """The invariants that can be judged from a record alone. `checks` has those that need a running room."""
 
+import math
 from dataclasses import dataclass, field
 
 # A failover may recompute this many tokens beyond those that replication had not yet delivered (docs/recovery.md).
@@ -25,6 +26,7 @@ class Circumstances:
     # This is the shorter of the contexts that the healthy room advertised before and after the step.
     context: int
     disturbances: list[str] = field(default_factory=list)
+    surviving_context: float = math.inf  # The room had stated that chats up to this length survive a failure.
     # These describe the device of the step's first loss, just before that loss.
     replication_lag: int = 0
     was_prefilling: bool = False
@@ -56,19 +58,27 @@ def judge_response(request, response, expected, circumstances):
         return Violation("false 400", f"{received}: {response.error}") if fits else None
     if response.error:
         is_clear = response.status in (200, 502, 503)
-        is_allowed = is_clear and circumstances.exceeds_promise
+        is_too_long = circumstances.losses and request.tokens > circumstances.surviving_context
+        is_allowed = is_clear and (circumstances.exceeds_promise or is_too_long)
         return None if is_allowed else Violation("lost response", f"{received}, and {response.status} {response.error}")
     if (response.text, response.finish) != (expected.text, expected.finish) and (fits or not response.finish):
         return Violation("cut response", f"{received}, and ended with {response.finish!r}")
     return None
 
 
-def judge_recovery(event, cache, circumstances):
-    """Return how a `recovered` event violates an invariant, or None. Nothing bounds the cost of a second loss."""
+def judge_recovery(event, cache, circumstances, spills=True):
+    """Return how a `recovered` event violates an invariant, or None.
+
+    Nothing bounds the cost of a second loss, or of a failover to a released node, which ``spills`` nothing to disk.
+    """
     if not event["exact"]:
         return Violation("inexact failover", f"layers {event['layers']} ({event['reason']})")
     bound = _RECOMPUTED_IN_PREFILL.get(cache, _RECOMPUTED) if circumstances.was_prefilling else _RECOMPUTED
-    if not circumstances.exceeds_promise and event["replayed_tokens"] > bound + circumstances.replication_lag:
+    if (
+        spills
+        and not circumstances.exceeds_promise
+        and event["replayed_tokens"] > bound + circumstances.replication_lag
+    ):
         standby = "spare" if event["from_disk"] else "replica"
         counts = f"recomputed {event['replayed_tokens']} tokens and restored {event['copied_tokens']}"
         return Violation("recomputation", f"a {standby} {counts} ({event['reason']})")

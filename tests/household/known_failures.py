@@ -13,18 +13,14 @@ class KnownFailure:
     after: tuple[str, ...] = ()
 
 
-_SPILLING = "replicated caches that spill to disk, and survivors that shed weights"
-_ALLOWANCE = "a fixed memory allowance for a spare, instead of a share of another engine's"
+_BESIDE_OTHERS = "spares on a node that holds only other models"
+_SHEDDING = "an upgrade of the released neighbour, which gives up context for a lost node's layers"
 _BOUNDED = "a memory budget that covers all processes and follows the machine"
 
 KNOWN_FAILURES = (
-    KnownFailure(_SPILLING, r"recomputation: a (replica|spare)"),
-    KnownFailure(_SPILLING, r"lost response: .*the nodes that are left", after=("kill", "power cut", "restart")),
-    # A survivor has given up context for the lost layers. The room admits that two minutes later, perhaps in the next step.
-    KnownFailure(_SPILLING, r"lost response: .*the nodes that are left", after=("takeover",)),
-    KnownFailure(_SPILLING, r"healing: .* advertises a context of", after=("takeover",)),
-    KnownFailure(_SPILLING, r"healing: .* keeps unused layers"),
-    KnownFailure(_ALLOWANCE, r"no spare: .* only other models"),
+    KnownFailure(_SHEDDING, r"lost response: .*the nodes that are left", after=("takeover by the release",)),
+    KnownFailure(_SHEDDING, r"healing: .* advertises a context of", after=("takeover by the release",)),
+    KnownFailure(_BESIDE_OTHERS, r"no spare: .* only other models"),
     KnownFailure(_BOUNDED, r"OOM kill", after=("memory hog",)),
     KnownFailure(_BOUNDED, r"doctor: .* OOM kill"),
 )

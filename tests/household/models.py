@@ -72,10 +72,10 @@ def _write(path, cache):
     return write_chat_model(path, cache)
 
 
-def write_chat_model(path, cache):
+def write_chat_model(path, cache, **sizes):
     """Write the model with one of the kinds of cache in `history.CACHES`, and return its path."""
     family, fields = _SHAPES[cache]
-    return write_resized(family, path, **_COMMON | fields)
+    return write_resized(family, path, **_COMMON | fields | sizes)
 
 
 def weights_mb(store):

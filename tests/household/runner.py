@@ -139,6 +139,7 @@ class Runner:
         self._models |= {each.request.body["model"] for each in others}
         player = StepPlayer(self._home, self._ours, self._context, self._note)
         self._disturbances = player.circumstances.disturbances
+        player.circumstances.surviving_context = checks.hive_of(self._ours[0]).get("context_after_failure", 0)
         try:
             for exchange in (first, *others):
                 player.start(exchange)
@@ -185,7 +186,8 @@ class Runner:
         self._check_oom_kills()
         found = [judge_response(each.request, each.response, each.expected, circumstances) for each in player.exchanges]
         recoveries = [event for event in player.events() if event["ev"] == "recovered"]
-        found += [judge_recovery(event, self._history.cache, circumstances) for event in recoveries]
+        ours = {event["node"] for device in self._ours for event in device.node.events() if event["ev"] == "listening"}
+        found += [judge_recovery(each, self._history.cache, circumstances, each["to"] in ours) for each in recoveries]
         errors = sum(bool(each.response.error) for each in player.exchanges)
         self._note(f"{len(player.exchanges)} requests, {errors} errors, {len(recoveries)} failovers")
         for violation in dict.fromkeys(found):
@@ -219,9 +221,9 @@ class Runner:
         if displaced := checks.displaced_spares(self._home):
             self._report(Violation("no spare", displaced))
         self._context = min(until(partial(checks.context_of, each), "a context") for each in self._ours)
-        self._note(
-            f"healthy with the stages {checks.hive_of(self._ours[0])['stages']} and a context of {self._context}"
-        )
+        hive = checks.hive_of(self._ours[0])
+        contexts = f"a context of {self._context}, of which {hive.get('context_after_failure')} survive a failure"
+        self._note(f"healthy with the stages {hive['stages']} and {contexts}")
 
     def _shut_down(self, at_start):
         self._disturbances = []
@@ -255,7 +257,8 @@ class Runner:
     def _report(self, violation):
         if violation is None:
             return
-        lasting = ["takeover"] if any(map(checks.has_taken_over, self._home.devices)) else []
+        released = [device for device in self._home.devices if device not in self._ours]
+        lasting = ["takeover by the release"] if any(map(checks.has_taken_over, released)) else []
         if known := known_failure(violation, [*self._disturbances, *lasting]):
             self._outcome.known.append(violation)
             self._note(f"known failure: {violation} (needs {known.needs})")

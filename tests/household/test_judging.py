@@ -86,8 +86,7 @@ def test_a_known_failure_excuses_only_its_own_circumstances():
     assert not known_failure(Violation("OOM kill", "1 on d0"), ["key rotation"])
 
 
-def test_a_lost_context_is_known_only_beside_unused_or_taken_over_layers():
-    lost = "d0 advertises a context of 1030 instead of 2048"
-    assert known_failure(Violation("healing", f"{lost}; d1 keeps unused layers in memory"), ["power cut"])
-    assert known_failure(Violation("healing", lost), ["takeover"])
-    assert not known_failure(Violation("healing", lost), ["power cut"])
+def test_a_lost_context_is_known_only_after_a_takeover_by_the_release():
+    lost = Violation("healing", "d0 advertises a context of 1000 instead of 2000; d1 keeps unused layers in memory")
+    assert known_failure(lost, ["takeover by the release"])
+    assert not known_failure(lost, ["power cut"])
