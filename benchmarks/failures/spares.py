@@ -51,7 +51,7 @@ NOISE = 3.0  # a temperature
 
 @dataclass(frozen=True)
 class Setting:
-    """``tokens``: an answer that outlasts a node's restart. An automatic capacity leaves more of ``memory_mb`` than these."""
+    """``tokens``: an answer that outlasts a node's restart. With a ``capacity_mb`` of 0, nodes choose their own."""
 
     file: Callable[[], Path]
     nodes: int
@@ -93,8 +93,9 @@ def uncache(files):
 class CappedRoom(ExitStack):
     """``peak_mb`` is the most that one node has had beside cached files."""
 
-    def __init__(self, setting, spare_disk_mb):
+    def __init__(self, setting, spare_disk_mb, *flags):
         super().__init__()
+        self.flags = flags
         self.setting = setting
         self.spare_disk_mb = spare_disk_mb
         self.limits = {}
@@ -104,10 +105,12 @@ class CappedRoom(ExitStack):
     def start(self, model):
         capacity_mb = self.setting.capacity_mb
         for name in (f"n{number + 1}" for number in range(self.setting.nodes)):
-            limits = Limits(f"{name}-{self.spare_disk_mb}", self.setting.memory_mb, model.path, DISK_MB_PER_S)
+            limits = Limits(f"{name}-{id(self)}", self.setting.memory_mb, model.path, DISK_MB_PER_S)
             self.limits[name] = self.enter_context(limits)
+            limits.forbid_swap()
         key = new_mesh_key(Path(self.enter_context(tempfile.TemporaryDirectory())))
-        flags = [*key, "--capacity-mb", str(capacity_mb), "--spare-disk-mb", self.spare_disk_mb]
+        flags = [*key, "--spare-disk-mb", self.spare_disk_mb, *self.flags]
+        flags += ["--capacity-mb", str(capacity_mb)] if capacity_mb else []
         key_file = Path(key[1]).with_name("api-keys")
         key_file.touch(0o600)
         key_file.write_text("".join(f"infer {each}\n" for each in self.fresh_keys))
@@ -139,6 +142,10 @@ class CappedRoom(ExitStack):
                 with self.room.client(name) as client:
                     until(lambda: all(first_hive(client).slowdowns.values()), "spares", PATIENCE_S)
             time.sleep(5)
+
+    @property
+    def written_mb(self):
+        return sum(limits.written_mb for limits in self.limits.values())
 
     def read_mb(self, but):
         return sum(limits.read_mb for name, limits in self.limits.items() if name != but)

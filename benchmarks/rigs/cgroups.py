@@ -12,7 +12,7 @@ _PERIOD_US = 10_000
 
 
 class Limits(contextlib.ExitStack):
-    """Processes that start `within` share ``memory_mb``, their cached files included. They read the disk of ``folder`` at
+    """Processes that start `within` share ``memory_mb``, their cached files included. They use the disk of ``folder`` at
     ``disk_mb_per_s`` at most, if that is given. End them before this ends."""
 
     def __init__(self, name, memory_mb, folder, disk_mb_per_s=0):
@@ -31,8 +31,9 @@ class Limits(contextlib.ExitStack):
         self.within = _entering(groups)
 
     def throttle(self, disk_mb_per_s):
-        file, key = ("blkio.throttle.read_bps_device", "") if self._is_v1 else ("io.max", "rbps=")
-        (self._disk / file).write_text(f"{_disk_of(self._folder)} {key}{disk_mb_per_s * MB}")
+        for file, key in (("read_bps_device", "rbps="), ("write_bps_device", "wbps=")):
+            name, prefix = (f"blkio.throttle.{file}", "") if self._is_v1 else ("io.max", key)
+            (self._disk / name).write_text(f"{_disk_of(self._folder)} {prefix}{disk_mb_per_s * MB}")
 
     def forbid_swap(self):
         file = self._memory / ("memory.swappiness" if self._is_v1 else "memory.swap.max")
@@ -61,10 +62,17 @@ class Limits(contextlib.ExitStack):
     @property
     def read_mb(self):
         """What its present processes have read from disks."""
+        return self._io_mb("read_bytes:")
+
+    @property
+    def written_mb(self):
+        return self._io_mb("write_bytes:")
+
+    def _io_mb(self, key):
         total = 0
         for pid in self.pids:
             with contextlib.suppress(OSError):
-                total += _number(Path(f"/proc/{pid}/io"), "read_bytes:")
+                total += _number(Path(f"/proc/{pid}/io"), key)
         return total / MB
 
 
