@@ -6,6 +6,10 @@ from unittest import mock
 import pytest
 import trio
 
+from meshd.chain.context import CONTEXT_HOLD_S
+from meshd.inference import model_kv
+from meshd.planning.spare_memory import SharedKv
+from meshd.vocabulary import MB
 from tests.sim.whole.asking import administer, call
 from tests.sim.whole.long_chats import LongScript, advertised
 from tests.sim.whole.models import story
@@ -212,3 +216,22 @@ async def test_another_model_waits_for_a_response_that_needs_its_memory(script):
 
     await script.chat(alone, 0.6, load, tokens=300)
     assert await advertised(alone) == alone.engine.info.kv_tokens
+
+
+@long_story
+async def test_a_survivor_that_loads_the_lost_layers_keeps_its_context(script):
+    def with_shedding(**sizes):
+        return SharedKv(**sizes | {"sheddable_bytes": 60 * MB})
+
+    with mock.patch.object(model_kv, "SharedKv", with_shedding):
+        survivor, other = await script.build((156, 80), spares=True)
+        # The node limits its advertised context once another model has taken some of its memory.
+        await administer(survivor, "load", model="hash:2,layer_mb=1")
+        await trio.sleep(30)
+        context = await advertised(survivor)
+        assert survivor.engine.info.layers != survivor.engine.info.spec.whole
+        await other.kill()
+        await trio.sleep(3 * CONTEXT_HOLD_S)
+        assert survivor.engine.info.layers == survivor.engine.info.spec.whole
+        assert await advertised(survivor) == context
+        await script.chat(survivor, 0.9 * context / script.context)

@@ -369,7 +369,7 @@ class Replica:
         if not is_deferred:
             self.kv.resize(kv_bytes)
         if is_deferred or self._served.context_limit:
-            self._served.limit_context(self._context_with(kv_bytes))
+            self._served.limit_context(max(self._context_with(kv_bytes), self.kv.kept_tokens))
 
     def _context_to_keep(self) -> int:
         """Return the context that the room had before this node took over a lost peer's layers, or 0.
