@@ -233,6 +233,17 @@ def test_the_only_gateway_is_excepted_from_the_devices_that_may_fail(page: Page)
     assert summary("desk", "offline") == summary() == summary("desk")
 
 
+def test_the_summary_says_if_a_failure_would_shorten_the_context(page: Page) -> None:
+    summary = page.js("""import('/dashboard/room/room.js').then(({ viewOf }) => viewOf({
+      hive: { model: 'm', min_replicas: 2, context_after_failure: 1420, context_before_failure: 2048 },
+      peers: { peers: [{ name: 'desk', state: 'alive' }, { name: 'mini', state: 'alive' }] },
+      status: {},
+    }).status.text)""")
+    assert summary.endswith(
+        "keeps running. Only chats of up to 1,420 tokens survive that, although the context is 2,048."
+    )
+
+
 def test_the_time_left_is_the_nodes_estimate_for_the_first_answer(page: Page) -> None:
     def headline(ready_in_s: dict[str, int]) -> str:
         return page.js(f"""import('/dashboard/room/room.js').then((room) => room.headline(room.viewOf({{
