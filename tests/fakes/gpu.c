@@ -35,7 +35,8 @@ void *ggml_backend_dev_by_type(int), *ggml_backend_dev_init(void *, const char *
 void *ggml_backend_dev_backend_reg(void *), *ggml_backend_reg_get_proc_address(void *, const char *);
 Buffer *ggml_backend_buft_alloc_buffer(void *, size_t), *ggml_backend_cpu_buffer_from_ptr(void *, size_t);
 bool ggml_backend_dev_supports_op(void *, void *);
-int ggml_backend_graph_compute(void *, void *), ggml_graph_n_nodes(void *), *ggml_graph_node(void *, int);
+int ggml_backend_graph_compute(void *, void *), ggml_graph_n_nodes(void *);
+void *ggml_graph_node(void *, int);
 int64_t ggml_nelements(void *);
 float *ggml_get_data(void *);
 const char *ggml_op_desc(void *);
