@@ -4,11 +4,16 @@ Each node runs with the default settings in a memory cgroup without swap, and it
 (default 500). ``kill`` fills the caches with chats of two turns, and then kills a node during a response at each share of
 the context. The response must equal the undisturbed one. ``allowed_s`` is 3 s plus the time to read the chat's KV cache
 and one token's weights. The next turn runs while the node is away. ``speed_after`` is the decode speed a minute after its
-return, over the speed before. ``cost`` compares a room with one that runs with ``--no-copies``, in turns.
+return, over the speed before. ``cost`` compares a room with one that runs with ``--no-copies``, in turns, and ``context``
+with one of the last release.
+
+In three more rooms of shards, the last node differs: it has less memory, a fake integrated GPU, or the last release. There,
+``limit`` kills each node in a chat of ``context_after_failure`` tokens, which must survive, and in one of the whole context,
+which may get an error instead.
 
     FULL_ROOM_MODELS   dense,experts,hybrid       SmolLM2-1.7B, and random MoE models without and with recurrent layers
-    FULL_ROOM_ROOMS    two,three,replicas         two or three shards with spares, or two replicas
-    FULL_ROOM_PARTS    kill,cost
+    FULL_ROOM_ROOMS    two,three,replicas,unequal,gpu,released
+    FULL_ROOM_PARTS    kill,cost,context,limit
     FULL_ROOM_SHARES   0.25,0.6,0.9
 """
 
@@ -18,26 +23,34 @@ import statistics
 import time
 
 from benchmarks import Recorder
-from benchmarks.failures.spares import DISK_MB_PER_S, STRUCK_AT, CappedRoom, Setting, dense, uncache
+from benchmarks.failures.spares import DISK_MB_PER_S, STRUCK_AT, CappedRoom, Device, Setting, dense, uncache
 from benchmarks.rigs.cgroups import MB
 from benchmarks.rigs.gguf_file import FOLDER, pulled
+from benchmarks.rigs.versions import release
+from meshd.errors import MeshdError
 from meshd.models.sizes.experts import read_bytes
 from meshd.models.sizes.kv_budget import kv_bytes_for
 from meshd.vocabulary import LayerRange
-from tests.household.home import OVERHEAD_MB
+from tests.fakes import gpu
+from tests.household.home import OVERHEAD_MB, running
 from tests.household.models import write_chat_model
 from tests.household.step import in_background
+from tests.released.checkout import SEVENTH_RELEASE
 
 MODELS = os.environ.get("FULL_ROOM_MODELS", "dense,experts,hybrid").split(",")
-ROOMS = os.environ.get("FULL_ROOM_ROOMS", "two,three,replicas").split(",")
-PARTS = os.environ.get("FULL_ROOM_PARTS", "kill,cost").split(",")
+ROOMS = os.environ.get("FULL_ROOM_ROOMS", "two,three,replicas,unequal,gpu,released").split(",")
+PARTS = os.environ.get("FULL_ROOM_PARTS", "kill,cost,context,limit").split(",")
 SHARES = [float(share) for share in os.environ.get("FULL_ROOM_SHARES", "0.25,0.6,0.9").split(",")]
-NODES_AND_SHARDS = {"two": (2, 2), "three": (3, 3), "replicas": (2, 1)}
+# Each room has a number of nodes, and of shards. The release is a third node, because as an entry node it would itself cut
+# a response that outgrows the survivors.
+EQUAL_ROOMS = {"two": (2, 2), "three": (3, 3), "replicas": (2, 1)}
+MIXED_ROOMS = {"unequal": (2, 2), "gpu": (2, 2), "released": (3, 3)}
 WEIGHTS_SHARE = 0.75
 RESPONSE_TOKENS = STRUCK_AT + 12
 FILLERS = 4  # This many chats fill one node's cache.
 HEALED_AFTER_S = 60
 ROUNDS = 10
+GIVE_UP_S = 60  # A client retries a chat that is too long for the survivor for this long.
 
 
 def model_file(name):
@@ -76,12 +89,19 @@ class FullRoom:
     def token_ms(self):
         return statistics.median(self.capped.answer("n1", prompt("speed", 32), 64).gaps_ms)
 
+    def undisturbed(self, entry, ids):
+        """Return a response of the full length. Some seeds sample the end of the sequence earlier."""
+        for seed in range(1, 20):
+            response = self.capped.answer(entry, ids, RESPONSE_TOKENS, seed=seed)
+            if len(response.tokens) == RESPONSE_TOKENS:
+                return response
+        raise AssertionError(f"every response ended early: {response.last}")
+
     def kill(self, share, hop):
         capped = self.capped
         self.fill(share)
         ids = prompt(share, int(share * self.context) - RESPONSE_TOKENS)
-        right = capped.answer("n1", ids, RESPONSE_TOKENS)
-        assert len(right.tokens) == RESPONSE_TOKENS, f"the response ended early: {right.last}"
+        right = self.undisturbed("n1", ids)
         lost = right.last["route"][hop % len(right.last["route"])]
         victim = lost["name"]
         entry = next(name for name in self.names if name != victim)
@@ -93,7 +113,7 @@ class FullRoom:
             if count == STRUCK_AT // 2:
                 warnings.append(in_background(self.get, victim, "/status"))
 
-        got = capped.answer(entry, ids, RESPONSE_TOKENS, on_token)
+        got = capped.answer(entry, ids, RESPONSE_TOKENS, on_token, seed=right.last["seed"])
         assert got.tokens == right.tokens, "the kill changed the response"
         turn = capped.answer(entry, ids + got.tokens + prompt(0, 8), 4)
         capped.room.start(victim)
@@ -112,6 +132,44 @@ class FullRoom:
             "next_turn_s": turn.first_ms / 1e3,
             "warnings": None if warnings[0].exception() else warnings[0].result()["warnings"],
         }
+
+    def kill_at_length(self, tokens, victim):
+        """Return what becomes of a chat that ends at ``tokens`` if ``victim`` is killed during its response."""
+        capped = self.capped
+        entry = next(name for name in self.names if name != victim)
+        ids = prompt(f"{tokens} {victim}", tokens - RESPONSE_TOKENS)
+        right = self.undisturbed(entry, ids)
+
+        def on_token(count):
+            if count == STRUCK_AT:
+                capped.room.kill(victim)
+
+        try:
+            got = capped.answer(entry, ids, RESPONSE_TOKENS, on_token, seed=right.last["seed"], patience_s=GIVE_UP_S)
+        except MeshdError as error:
+            return {"error": error.message}
+        finally:
+            capped.room.start(victim)
+            capped.settle()
+        assert len(got.tokens) == len(right.tokens), f"the response was cut: {got.last}"
+        is_exact = all(each["exact"] for each in got.last["recoveries"])
+        assert got.tokens == right.tokens or not is_exact, "the kill changed the response"
+        return {
+            "same_tokens": got.tokens == right.tokens,
+            "recomputed": max((each["replayed_tokens"] for each in got.last["recoveries"]), default=None),
+            "stall_s": max(got.gaps_ms) / 1e3,
+        }
+
+
+def limits(room):
+    surviving = room.capped.hive("n1").context_after_failure
+    room.fill("limit")
+    for victim in room.names:
+        for tokens in sorted({surviving, room.context}):
+            outcome = room.kill_at_length(tokens, victim)
+            assert tokens > surviving or "error" not in outcome, outcome
+            yield {"part": "limit", "victim": victim, "tokens": tokens, **outcome}
+    yield {"part": "memory", "oom_kills": {name: each.kills for name, each in room.capped.limits.items()}}
 
 
 def kills(room):
@@ -148,13 +206,35 @@ def cost(room, model):
         }
 
 
-def in_room(model, nodes, shards):
+def released(memory_mb):
+    return Device(memory_mb, running(release(SEVENTH_RELEASE).code))
+
+
+def context_of_release(setting, model):
+    with CappedRoom(setting, "auto") as capped:
+        capped.start(model, [released(setting.memory_mb)] * setting.nodes)
+        return FullRoom(capped, model.spec).context
+
+
+def devices_of(kind, memory_mb):
+    """Return the devices of one of the `MIXED_ROOMS`."""
+    if kind == "unequal":
+        moved_mb = (memory_mb - OVERHEAD_MB) // 3
+        return [Device(memory_mb + moved_mb), Device(memory_mb - moved_mb)]
+    if kind == "released":
+        return [Device(memory_mb), Device(memory_mb), released(memory_mb)]
+    variables = gpu.variables(gpu.build(FOLDER), gpu.StandIn(built_in=True, delay_ms=gpu.FAST))
+    return [Device(memory_mb), Device(memory_mb, ["env", *map("=".join, variables.items())])]
+
+
+def in_room(model, kind):
     spec = model.spec
+    nodes, shards = (EQUAL_ROOMS | MIXED_ROOMS)[kind]
     memory_mb = OVERHEAD_MB + int(spec.weight_bytes(spec.whole) / MB / shards / WEIGHTS_SHARE)
     with CappedRoom(Setting(None, nodes, capacity_mb=0, memory_mb=memory_mb, tokens=0), "auto") as capped:
-        capped.start(model)
+        capped.start(model, devices_of(kind, memory_mb) if kind in MIXED_ROOMS else None)
         room = FullRoom(capped, spec)
-        capacity_mb = room.get("n1", "/mesh/peers")["self"]["capacity_mb"]
+        capacity_mb = statistics.mean(room.get(name, "/mesh/peers")["self"]["capacity_mb"] for name in room.names)
         yield {
             "part": "room",
             "memory_mb": memory_mb,
@@ -162,6 +242,11 @@ def in_room(model, nodes, shards):
             "context": room.context,
             "context_after_failure": capped.hive("n1").context_after_failure,
         }
+        if kind in MIXED_ROOMS:
+            yield from limits(room) if "limit" in PARTS else ()
+            return
+        if "context" in PARTS:
+            yield {"part": "context", "over_release": room.context / context_of_release(capped.setting, model)}
         if "cost" in PARTS:
             yield cost(room, model)
         if "kill" in PARTS:
@@ -174,7 +259,7 @@ def run() -> None:
         model = pulled(model_file(name))
         for room in ROOMS:
             uncache(model.path.glob("*.safetensors"))
-            for row in in_room(model, *NODES_AND_SHARDS[room]):
+            for row in in_room(model, room):
                 recorder.row(model=name, room=room, **row)
 
 

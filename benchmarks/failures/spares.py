@@ -17,7 +17,7 @@ import statistics
 import tempfile
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -58,6 +58,14 @@ class Setting:
     capacity_mb: int
     memory_mb: int
     tokens: int
+
+
+@dataclass(frozen=True)
+class Device:
+    """A node's memory limit, and a prefix for its command."""
+
+    memory_mb: int
+    prefix: Sequence[str] = ()
 
 
 def dense():
@@ -102,10 +110,13 @@ class CappedRoom(ExitStack):
         self.peak_mb = 0.0
         self.fresh_keys = [secrets.token_hex(16) for _ in range(setting.nodes)]  # nothing is cached for these
 
-    def start(self, model):
+    def start(self, model, devices=None):
+        """Start the nodes. Without ``devices``, each has the setting's memory."""
         capacity_mb = self.setting.capacity_mb
-        for name in (f"n{number + 1}" for number in range(self.setting.nodes)):
-            limits = Limits(f"{name}-{id(self)}", self.setting.memory_mb, model.path, DISK_MB_PER_S)
+        devices = devices or [Device(self.setting.memory_mb)] * self.setting.nodes
+        named = {f"n{number}": device for number, device in enumerate(devices, 1)}
+        for name, device in named.items():
+            limits = Limits(f"{name}-{id(self)}", device.memory_mb, model.path, DISK_MB_PER_S)
             self.limits[name] = self.enter_context(limits)
             limits.forbid_swap()
         key = new_mesh_key(Path(self.enter_context(tempfile.TemporaryDirectory())))
@@ -118,7 +129,7 @@ class CappedRoom(ExitStack):
         api_key = mesh_key.load(Path(key[1])).api_keys()[0]
         self.room = self.enter_context(LocalRoom(model.name, model.path.parent, common=flags, key=api_key))
         for name, limits in self.limits.items():
-            self.room.add(name, through=limits.within)
+            self.room.add(name, through=[*limits.within, *named[name].prefix])
         ended = threading.Event()
         watcher = threading.Thread(target=self._watch, args=[ended])
         watcher.start()
@@ -154,11 +165,22 @@ class CappedRoom(ExitStack):
         for limits in self.limits.values():
             limits.throttle(mb_per_s)
 
-    def answer(self, entry, ids, count, on_token=lambda _count: None, *, temperature=NOISE, key=None):
-        asked = {"tokens": ids, "max_tokens": count, "temperature": temperature, "seed": 1}
+    def answer(
+        self,
+        entry,
+        ids,
+        count,
+        on_token=lambda _count: None,
+        *,
+        temperature=NOISE,
+        seed=1,
+        key=None,
+        patience_s=PATIENCE_S,
+    ):
+        asked = {"tokens": ids, "max_tokens": count, "temperature": temperature, "seed": seed}
         got = askers.Streamed(time.time())
         with Client([self.room.nodes[entry].url], key=key or self.room.key, timeout_s=PATIENCE_S) as client:
-            for piece in client.stream(None, patience_s=PATIENCE_S, **asked):
+            for piece in client.stream(None, patience_s=patience_s, **asked):
                 for token in piece.tokens:
                     got.tokens.append(token)
                     got.times.append(time.time())
