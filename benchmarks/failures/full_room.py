@@ -21,6 +21,7 @@ import os
 import random
 import statistics
 import time
+from itertools import pairwise
 
 from benchmarks import Recorder
 from benchmarks.failures.spares import DISK_MB_PER_S, STRUCK_AT, CappedRoom, Device, Setting, dense, uncache
@@ -113,7 +114,9 @@ class FullRoom:
             if count == STRUCK_AT // 2:
                 warnings.append(in_background(self.get, victim, "/status"))
 
-        got = capped.answer(entry, ids, RESPONSE_TOKENS, on_token, seed=right.last["seed"])
+        # Without a route, a replica would compute the response itself, from its replicated cache.
+        route = {"route": [victim]} if len(right.last["route"]) == 1 else {}
+        got = capped.answer(entry, ids, RESPONSE_TOKENS, on_token, seed=right.last["seed"], **route)
         assert got.tokens == right.tokens, "the kill changed the response"
         turn = capped.answer(entry, ids + got.tokens + prompt(0, 8), 4)
         capped.room.start(victim)
@@ -124,7 +127,7 @@ class FullRoom:
         return {
             "tokens": len(ids),
             "layers": lost["layers"],
-            "recomputed": max((each["replayed_tokens"] for each in got.last["recoveries"]), default=None),
+            "recomputed": max(each["replayed_tokens"] for each in got.last["recoveries"]),
             "stall_s": max(got.gaps_ms) / 1e3,
             "allowed_s": 3 + disk_bytes / MB / DISK_MB_PER_S,
             "slowdown": statistics.median(got.gaps_ms[STRUCK_AT + 2 :]) / statistics.median(right.gaps_ms),
@@ -230,7 +233,10 @@ def devices_of(kind, memory_mb):
 def in_room(model, kind):
     spec = model.spec
     nodes, shards = (EQUAL_ROOMS | MIXED_ROOMS)[kind]
-    memory_mb = OVERHEAD_MB + int(spec.weight_bytes(spec.whole) / MB / shards / WEIGHTS_SHARE)
+    edges = [spec.num_layers * shard // shards for shard in range(shards + 1)]
+    # With tied embeddings, the first shard and the last one both have that table.
+    shard_mb = statistics.mean(spec.weight_bytes(LayerRange(*layers)) for layers in pairwise(edges)) / MB
+    memory_mb = OVERHEAD_MB + int(shard_mb / WEIGHTS_SHARE)
     with CappedRoom(Setting(None, nodes, capacity_mb=0, memory_mb=memory_mb, tokens=0), "auto") as capped:
         capped.start(model, devices_of(kind, memory_mb) if kind in MIXED_ROOMS else None)
         room = FullRoom(capped, spec)
@@ -238,7 +244,7 @@ def in_room(model, kind):
         yield {
             "part": "room",
             "memory_mb": memory_mb,
-            "weights_share": spec.weight_bytes(spec.whole) / MB / shards / capacity_mb,
+            "weights_share": shard_mb / capacity_mb,
             "context": room.context,
             "context_after_failure": capped.hive("n1").context_after_failure,
         }

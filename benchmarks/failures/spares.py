@@ -165,19 +165,8 @@ class CappedRoom(ExitStack):
         for limits in self.limits.values():
             limits.throttle(mb_per_s)
 
-    def answer(
-        self,
-        entry,
-        ids,
-        count,
-        on_token=lambda _count: None,
-        *,
-        temperature=NOISE,
-        seed=1,
-        key=None,
-        patience_s=PATIENCE_S,
-    ):
-        asked = {"tokens": ids, "max_tokens": count, "temperature": temperature, "seed": seed}
+    def answer(self, entry, ids, count, on_token=lambda _count: None, *, key=None, patience_s=PATIENCE_S, **fields):
+        asked = {"tokens": ids, "max_tokens": count, "temperature": NOISE, "seed": 1} | fields
         got = askers.Streamed(time.time())
         with Client([self.room.nodes[entry].url], key=key or self.room.key, timeout_s=PATIENCE_S) as client:
             for piece in client.stream(None, patience_s=patience_s, **asked):
