@@ -1,7 +1,7 @@
 """The actions that the pure state machines return for their I/O layers to perform.
 
-Hops return `Begin`, `Compute`, `Abort`, `ReadLog`, `TakeOver`, `Vacate` and `Forget`. The entry node's session returns
-the rest, and both return `Send`.
+Hops return `Begin`, `Compute`, `Abort`, `ReadLog`, `TakeOver`, `SwapOut`, `Vacate` and `Forget`. The entry node's session
+returns the rest, and both return `Send`.
 """
 
 from __future__ import annotations
@@ -74,6 +74,12 @@ class TakeOver(Struct, frozen=True):
     restore: Restore
 
 
+class SwapOut(Struct, frozen=True):
+    """An instruction to save a session as a replicated KV cache on this node, and then call `HopTable.swapped_out`."""
+
+    session: SessionId
+
+
 class Vacate(Struct, frozen=True):
     """An instruction to free a session's state in one engine, because another local engine now runs its layers.
 
@@ -91,7 +97,7 @@ class Forget(Struct, frozen=True):
     computed: Computed | None = None
 
 
-HopEffect = Send | Begin | Compute | Abort | ReadLog | TakeOver | Vacate | Forget
+HopEffect = Send | Begin | Compute | Abort | ReadLog | TakeOver | SwapOut | Vacate | Forget
 
 
 class Emit(Struct, frozen=True):

@@ -112,6 +112,7 @@ class ChainService:
         self._relay.states = states
         self._routes.warm.states = states
         self.hops.copied = states.copied
+        self.hops.is_swappable = states.is_swappable
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the service until cancelled. ``task_status`` is signalled once requests can be accepted."""

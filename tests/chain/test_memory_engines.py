@@ -17,7 +17,7 @@ from tests.chain.worker_room import OPTIONS, worker_room
 TOKENS = 768  # of KV at the first stage
 
 
-def crowd(folder, spec):
+def crowd(folder, spec, *, swaps=False):
     ranges = LayerRange(0, spec.num_layers // 2), LayerRange(spec.num_layers // 2, spec.num_layers)
     options = replace(OPTIONS, kv_bytes=kv_bytes_for(spec, ranges[0], TOKENS))
 
@@ -26,7 +26,7 @@ def crowd(folder, spec):
         return GenerationRequest(ids, answer, Sampling(temperature=1.0, seed=seed, logprobs=1))
 
     async def main():
-        async with worker_room(folder, spec, ranges, options) as room:
+        async with worker_room(folder, spec, ranges, options, copies=swaps) as room:
             assert TOKENS <= room.engines[0].info.kv_tokens < 1.01 * TOKENS
             # Two fit as they begin, and not after they have grown.
             requests, together = [request(seed % 2, 70 + seed % 2, 262) for seed in range(8)], {}
@@ -39,7 +39,9 @@ def crowd(folder, spec):
                     nursery.start_soon(ask, number)
             alone = [(await room.ask(replace(each, tenant="cold"))).choices for each in requests[:2]]
             assert [together[number].choices for number in range(8)] == alone * 4
-            assert any(one.replayed_tokens > 256 for each in together.values() for one in each.finished.recoveries)
+            recoveries = [one for each in together.values() for one in each.finished.recoveries]
+            assert any(one.replayed_tokens > 256 for one in recoveries) != swaps
+            assert any(one.copied_tokens > 256 for one in recoveries) == swaps
             assert len((await room.ask(request(9, TOKENS - 300, 300))).choices) == 300
 
     trio.run(main)
@@ -47,19 +49,21 @@ def crowd(folder, spec):
 
 @pytest.mark.gguf
 @pytest.mark.soak
-def test_eight_streams_finish_on_llama_cpp(tmp_path):
+@pytest.mark.parametrize("swaps", [False, True])
+def test_eight_streams_finish_on_llama_cpp(tmp_path, swaps):
     pytest.importorskip("llama_cpp")
     from tests.models.tiny_gguf import stored, tiny_gguf
 
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf"), tmp_path / "m")
-    crowd(folder, read_manifest(folder).spec)
+    crowd(folder, read_manifest(folder).spec, swaps=swaps)
 
 
 @pytest.mark.torch
 @pytest.mark.soak
-def test_eight_streams_finish_on_torch(tmp_path):
+@pytest.mark.parametrize("swaps", [False, True])
+def test_eight_streams_finish_on_torch(tmp_path, swaps):
     torch = pytest.importorskip("torch")
     from tests.inference.stage.checkpoints import reference
 
     reference("llama", tmp_path, torch.bfloat16, max_position_embeddings=1024)
-    crowd(tmp_path, read_spec(open_folder(tmp_path), "tiny", "d"))
+    crowd(tmp_path, read_spec(open_folder(tmp_path), "tiny", "d"), swaps=swaps)

@@ -41,11 +41,15 @@ class Answered:
 
 
 class WorkerRoom:
-    """One node a range; the first is the entry. With ``disks``, one for each node, they make copies too."""
+    """One node for each range, of which the first is the entry. ``copies``, or a disk for each node, turn replication on."""
 
-    def __init__(self, spec: ModelSpec, engines: Sequence[WorkerEngine], nursery: trio.Nursery, disks=()) -> None:
+    def __init__(
+        self, spec: ModelSpec, engines: Sequence[WorkerEngine], nursery: trio.Nursery, disks=(), *, copies=False
+    ) -> None:
         self._disks = dict(enumerate(disks))
-        self._served = [ServedModel(LocalModel(spec), engine=engine, copies=bool(disks)) for engine in engines]
+        self._served = [
+            ServedModel(LocalModel(spec), engine=engine, copies=copies or bool(disks)) for engine in engines
+        ]
         self.copies: list[CopyService] = []
         self.net = FakeNet()
         self.drafts = None
@@ -140,14 +144,20 @@ class WorkerRoom:
 
 @asynccontextmanager
 async def worker_room(
-    folder: Path, spec: ModelSpec, ranges: Sequence[LayerRange], options: WorkerOptions = OPTIONS, disks=()
+    folder: Path,
+    spec: ModelSpec,
+    ranges: Sequence[LayerRange],
+    options: WorkerOptions = OPTIONS,
+    disks=(),
+    *,
+    copies=False,
 ) -> AsyncIterator[WorkerRoom]:
     async with trio.open_nursery() as nursery:
         engines = [
             await WorkerEngine.spawn(nursery, folder, spec, layers, generation=1, log=print, options=options)
             for layers in ranges
         ]
-        room = WorkerRoom(spec, engines, nursery, disks)
+        room = WorkerRoom(spec, engines, nursery, disks, copies=copies)
         for disk in disks:
             nursery.start_soon(disk.run)
         await room.start()

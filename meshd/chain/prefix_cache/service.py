@@ -140,6 +140,12 @@ class ReuseService:
         rest = structs.replace(ask, start=max(ask.start, found.have), foreign=foreign is not None)
         return CachedPrefix(await engine.restore(rest) or found.have, foreign or found.foreign)
 
+    def is_swappable(self, hop: HopSession) -> bool:
+        return self._copies.is_swappable(hop)
+
+    async def swap_out(self, session: SessionId) -> None:
+        await self._copies.swap_out(session)
+
     async def open(
         self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]
     ) -> CachedPrefix:

@@ -13,10 +13,11 @@ often. Abandoned sessions are evicted on demand:
 
 Live sessions share memory by *wound-wait* (Rosenkrantz et al., 1978), with their ranks as priorities
 (`request_limit.py`). A session that runs out of memory preempts the lowest-priority session below it, whose state is
-recomputed later. If only higher-priority sessions hold memory, it first tries other replicas and then queues here, and
-no lower-priority session starts meanwhile. All hops use the same order, so the top session always makes progress,
-without deadlock or livelock. Slots are preempted in the same order. Sessions from older releases have no rank, and
-never wait, preempt or get preempted. A session that fails over waits like any other, and is then restored.
+first swapped out, or else recomputed later. If only higher-priority sessions hold memory, it first tries other replicas
+and then queues here, and no lower-priority session starts meanwhile. All hops use the same order, so the top session
+always makes progress, without deadlock or livelock. Slots are preempted in the same order. Sessions from older releases
+have no rank, and never wait, preempt or get preempted. A session that fails over waits like any other, and is then
+restored.
 """
 
 from __future__ import annotations
@@ -25,11 +26,12 @@ import itertools
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from enum import Enum, auto
 from typing import Final
 
 from msgspec import Struct, structs
 
-from meshd.chain.effects import Begin, Compute, Forget, ReadLog, Send, TakeOver, Vacate
+from meshd.chain.effects import Begin, Compute, Forget, ReadLog, Send, SwapOut, TakeOver, Vacate
 from meshd.chain.effects import HopEffect as Effect
 from meshd.chain.messages import (
     Ask,
@@ -111,15 +113,24 @@ class CachedPrefix(Struct, frozen=True):
 Outcome = Ran | LoggedRows | Missing | RunFailed | CachedPrefix
 
 
+class _SwapState(Enum):
+    """How far a session has been swapped out for a preemption."""
+
+    NOT_STARTED = auto()
+    RUNNING = auto()
+    DONE = auto()
+
+
 class _SessionHops:
     """The state of one session on this node, including its stages (keyed by layer range) and its expiry time."""
 
-    __slots__ = ("begun", "entry", "forget_at", "heard_at", "hops", "orphaned", "queues", "rank", "transcript")
+    __slots__ = ("begun", "entry", "forget_at", "heard_at", "hops", "orphaned", "queues", "rank", "swap", "transcript")
 
     def __init__(self, entry: NodeId, rank: int, now: float) -> None:
         self.entry = entry
         self.rank = rank
         self.queues = False
+        self.swap = _SwapState.NOT_STARTED
         self.hear(now)
         self.transcript = Transcript()
         self.hops: dict[LayerRange, HopSession] = {}
@@ -184,6 +195,8 @@ class HopTable:
         self.defers_sessions = False
         # This callback returns how many positions a failover could restore from the replicated KV cache.
         self.copied: Callable[[SessionId, LayerRange], int] = lambda _session, _layers: 0
+        # This callback returns whether a hop's KV cache should be swapped out before its session is preempted.
+        self.is_swappable: Callable[[HopSession], bool] = lambda _hop: False
         # This callback requests more KV cache memory for a session of the given length, when the session would not fit
         # even in an empty cache. It returns True if memory will be freed.
         self.reclaim: Callable[[int], bool] = lambda _tokens: False
@@ -344,6 +357,12 @@ class HopTable:
                 state.forget_at = min(state.forget_at, now + ORPHAN_TIMEOUT_S)
                 state.orphaned = True
 
+    def swapped_out(self, session: SessionId) -> list[Effect]:
+        """Note that a `SwapOut` has ended, successfully or not, and retry the run that waits to preempt the session."""
+        if (state := self._sessions.get(session)) and state.swap is _SwapState.RUNNING:
+            state.swap = _SwapState.DONE
+        return [*self._queue.try_next()]
+
     def tick(self, now: float) -> list[Effect]:
         """Expire idle sessions, resend unanswered `Need` requests, and retry the first computation waiting for memory."""
         effects = self._vacate_unused_spares(now - SESSION_IDLE_TIMEOUT_S)
@@ -351,6 +370,8 @@ class HopTable:
             if now >= state.forget_at:
                 effects += self._forget([session])
                 continue
+            if state.swap is _SwapState.DONE and not self._queue:  # It was not preempted, and outgrows what was saved.
+                state.swap = _SwapState.NOT_STARTED
             for hop in state.hops.values():
                 effects += hop.tick(now)
         return [*effects, *self._queue.try_next()]
@@ -574,6 +595,9 @@ class HopTable:
         elif not self._can_wait_its_turn(job, holders) and (
             last := self._preemption_victim(job.session, state.rank, holders)
         ):
+            if self._needs_swap_out(self._sessions[last]):
+                self._queue.add(job, state.rank)
+                return self._swap_out(last)
             effects = [*self._preempt(last), Forget(last, self._sessions[last].computed())]
         elif holders and state.rank:
             return self._wait(job, hop, detail, now)
@@ -585,11 +609,22 @@ class HopTable:
         self._queue.hold_place(job, state.rank)
         return [*effects, job]
 
+    def _needs_swap_out(self, state: _SessionHops) -> bool:
+        return state.swap is not _SwapState.DONE and any(map(self.is_swappable, state.hops.values()))
+
+    def _swap_out(self, session: SessionId) -> list[Effect]:
+        """Start to swap a session out, unless that has begun. It keeps running until it is preempted."""
+        state = self._sessions[session]
+        if state.swap is _SwapState.RUNNING:
+            return []
+        state.swap = _SwapState.RUNNING
+        return [SwapOut(session)]
+
     def _can_wait_its_turn(self, job: Job, holders: Iterable[SessionId]) -> bool:
         """Return whether a restore may wait even for the lower-priority sessions among ``holders``.
 
-        Its replicated cache keeps while it waits, but theirs would be recomputed. Waiting cannot deadlock if it holds no
-        memory, and all of them run only on this node.
+        Its replicated cache keeps while it waits, but theirs would have to be swapped out. Waiting cannot deadlock if it
+        holds no memory, and all of them run only on this node.
         """
         states = [self._sessions[session] for session in (job.session, *holders)]
         is_local = all(hop.runs_only_here for state in states for hop in state.hops.values())
@@ -650,7 +685,7 @@ class HopTable:
             effects += hop.preempted()
             self._ignore_until(session, hop.attempt)
             self.ended.emit(hop)
-        state.hops, state.begun = {}, {}
+        state.hops, state.begun, state.swap = {}, {}, _SwapState.NOT_STARTED
         self._stop_waiting(session)
         return effects
 

@@ -14,9 +14,10 @@ from typing import Final, NamedTuple, Protocol
 import trio
 from msgspec import Struct
 
-from meshd.chain.effects import Abort, Begin, Compute, Forget, HopEffect, ReadLog, Send, TakeOver, Vacate
+from meshd.chain.effects import Abort, Begin, Compute, Forget, HopEffect, ReadLog, Send, SwapOut, TakeOver, Vacate
 from meshd.chain.messages import Ask, ChainMessage, ForEntry, LossReason, Phase, Progress
 from meshd.chain.prefix_cache.kv_space import KvLoad
+from meshd.chain.relay.hop import HopSession
 from meshd.chain.relay.hops import CachedPrefix, HeldLayers, HopTable, LoggedRows, Missing, Outcome, RunFailed
 from meshd.chain.streams import SessionStreams
 from meshd.chain.transcript import Transcript
@@ -60,6 +61,14 @@ class StateSource(Protocol):
 
     async def take_over(self, engine: Engine, ask: Restore) -> CachedPrefix:
         """Restore a session from its replicated KV cache, and look up any missing part of the prompt as `open` does."""
+        ...
+
+    def is_swappable(self, hop: HopSession) -> bool:
+        """Return whether `swap_out` would save this hop's KV cache."""
+        ...
+
+    async def swap_out(self, session: SessionId) -> None:
+        """Save a session's KV cache for a later `take_over`, as far as memory or the disk can hold it."""
         ...
 
     async def open(
@@ -209,15 +218,20 @@ class Relay:
             case _Stepped():
                 self.steps.emit(effect.run, effect.result)
             case Begin() | ReadLog() | TakeOver():
-                # Register the cancel scope before starting the task, because the session may end before the task runs.
-                scope = trio.CancelScope()
-                self._stops.setdefault(effect.session, {})[scope] = scope.cancel
-                self._nursery.start_soon(self._work, effect, scope)
+                self._nursery.start_soon(self._work, effect, self._scope_for(effect.session))
+            case SwapOut():
+                self._nursery.start_soon(self._swap_out, effect.session, self._scope_for(effect.session))
             case Vacate():
                 if (engine := self._served.engine_for(effect.generation)) is not None:
                     engine.drop(effect.session, Computed())
             case Forget():
                 self._forget(effect.session, effect.computed)
+
+    def _scope_for(self, session: SessionId) -> trio.CancelScope:
+        """Return a cancel scope that ends with the session, which may happen even before the scope's task runs."""
+        scope = trio.CancelScope()
+        self._stops.setdefault(session, {})[scope] = scope.cancel
+        return scope
 
     def _engine_of(self, job: Begin | Compute | ReadLog | TakeOver) -> Engine | None:
         if isinstance(job, Begin):
@@ -258,6 +272,15 @@ class Relay:
         for engine in self._served.engines:
             engine.drop(session, computed)
         self._forgotten(session)
+
+    async def _swap_out(self, session: SessionId, scope: trio.CancelScope) -> None:
+        with scope:
+            try:
+                if self.states is not None:
+                    await self.states.swap_out(session)
+            finally:
+                self._take_stop(session, scope)
+        self._carry(self.hops.swapped_out(session))
 
     async def _work(self, job: Begin | ReadLog | TakeOver, scope: trio.CancelScope) -> None:
         """Make one engine call and report its outcome to the hop table."""

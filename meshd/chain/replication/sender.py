@@ -68,7 +68,7 @@ _POST_STEP_DELAY_S: Final = 0.003
 # This delay lets a client's immediate follow-up request arrive before background replication starts.
 _FOLLOW_UP_DELAY_S: Final = 0.05
 _CAUGHT_UP_LAG_TOKENS: Final = 128  # A standby that lags by at most this many positions counts as caught up.
-_PROTECTED_LAG_TOKENS: Final = 256  # A response counts as unprotected if a failover would recompute more tokens.
+PROTECTED_LAG_TOKENS: Final = 256  # A response counts as unprotected if a failover would recompute more tokens.
 # A slow stage sends its new tokens in groups of at least this size. A CPU recomputes so few in about the time of one.
 _MIN_PIECE_TOKENS: Final = 4
 # This many new tokens are always sent, however large the batch or busy the standby.
@@ -211,7 +211,7 @@ class CopySender:
         if gaps := missing([standby.layers for standby in one.feeds], hop.layers):
             is_backing_off = any(trio.current_time() < until for until, _ in one.failed.values())
             return one.last_failure if is_backing_off else f"no other node can take over layers {format_ranges(gaps)}"
-        if not one.unread_rows and self._behind(one) > _PROTECTED_LAG_TOKENS:
+        if not one.unread_rows and self._behind(one) > PROTECTED_LAG_TOKENS:
             return one.last_failure or "the network or the standby's disk does not keep up with the replication"
         return ""
 

@@ -14,7 +14,7 @@ from meshd.chain.context import context_after_failure
 from meshd.chain.relay.hop import HopSession
 from meshd.chain.replication.messages import CopyOffer
 from meshd.chain.replication.placement import compatible
-from meshd.chain.replication.sender import PIECE_BYTES, CopySender
+from meshd.chain.replication.sender import PIECE_BYTES, PROTECTED_LAG_TOKENS, CopySender
 from meshd.chain.replication.settings import CopySettings
 from meshd.chain.replication.snapshots import export_snapshot
 from meshd.chain.replication.standby import Standby
@@ -25,7 +25,7 @@ from meshd.eventlog import EventLog
 from meshd.inference.engine import Engine, Export, Ran, Run, StorePiece
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
-from meshd.vocabulary import Hop, LayerRange, NodeId
+from meshd.vocabulary import Hop, LayerRange, NodeId, SessionId
 
 # An engine that is about to close may spend at most this long sending its KV cache to other engines. The other replicas
 # have promised to keep their layers loaded for a limited time, and this timeout must be well below that time.
@@ -164,6 +164,22 @@ class CopyService:
         for session in self.standby.catalog.expire(trio.current_time(), self._roster.directory):
             for engine in self._copying_engines():
                 engine.end_copy(session, keep=False)
+
+    # --- preemption ---------------------------------------------------------------------------------------------------
+
+    def is_swappable(self, hop: HopSession) -> bool:
+        """Return whether a hop's KV cache can be swapped out, and is too long to be simply recomputed."""
+        engine = self._served.engine_for(hop.stage.generation)
+        return engine is not None and bool(self._served.layout_of(engine)) and hop.final > PROTECTED_LAG_TOKENS
+
+    async def swap_out(self, session: SessionId) -> None:
+        """Replicate a session's KV cache to the engines that run it. There it spills to disk, since memory is short."""
+        for hop in [hop for hop in self._hops if hop.session == session and self.is_swappable(hop)]:
+            if (engine := self._served.engine_for(hop.stage.generation)) is not None:
+                try:
+                    await self._copy_part(engine, engine, hop, hop.layers)
+                except MeshdError as error:
+                    self._log.emit("swap_failed", level="warning", session=session, reason=error.message)
 
     # --- planned changes ------------------------------------------------------------------------------------------------
 

@@ -3,6 +3,7 @@
 import functools
 import gc
 from random import Random
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -12,6 +13,7 @@ from meshd.chain.replication.catalog import CopyRecord
 from meshd.chain.replication.messages import Fragment
 from meshd.chain.steps import pack_ids, tenant_key
 from meshd.chain.transcript import Transcript
+from meshd.errors import Busy
 from meshd.inference.hash_engine import reference
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.vocabulary import LayerRange
@@ -65,27 +67,68 @@ async def test_a_death_costs_a_few_rows_whatever_the_ranges(ranges, route, victi
         await room.quiet()
 
 
-@pytest.mark.parametrize("is_older", [True, False])
-@virtual
-async def test_a_failover_to_a_full_replica_waits_its_turn_and_recomputes_nothing(is_older, monkeypatch):
-    """The standby keeps replicated caches without memory, as one with a disk does."""
+@pytest.fixture
+def disks(monkeypatch):
+    """Let engines keep replicated caches without memory, as those with a disk do."""
     monkeypatch.setattr("meshd.inference.worker.kv.replicated_cache.ReplicatedCache.nbytes", 0)
     monkeypatch.setattr("meshd.inference.worker.kv.replicated_cache.ReplicatedCache.growth_bytes", lambda *_: 0)
+
+
+async def fail_over_to_a_full_replica(room, layers, route, other_route, *, is_older):
+    """Kill node 1 while its replica, node 2, runs another chat and has memory for only one.
+
+    Return the stalls of both chats in ms, and the sizes of the steps after the kill.
+    """
+    await room.add(2, layers, step_ms=40.0, kv_bytes=1400 * len(layers) * spec().kv_bytes_per_token_layer)
+    other = PROMPT[::-1]
+    rows = computed(room)
+    other_recoveries = []
+
+    async def beside():
+        await trio.sleep(0.1 if is_older else 0.0)
+        out = await room.ask(ENTRY, over(*other_route, prompt=other))
+        assert out.tokens == reference(other, TOKENS, LAYERS)
+        other_recoveries.extend(out.finished.recoveries)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(beside)
+        await trio.sleep(0.0 if is_older else 0.1)
+        (recovery,) = await struck(room, over(*route), {40: lambda: (room.kill(1), rows.clear())})
+    return recovery.stall_ms, max((each.stall_ms for each in other_recoveries), default=0), rows
+
+
+@pytest.mark.usefixtures("disks")
+@pytest.mark.parametrize("is_older", [True, False])
+@virtual
+async def test_a_failover_to_a_full_replica_waits_its_turn_and_recomputes_nothing(is_older):
     async with room_of(WHOLE) as room:
-        await room.add(2, WHOLE, step_ms=40.0, kv_bytes=1400 * len(WHOLE) * spec().kv_bytes_per_token_layer)
-        other = PROMPT[::-1]
-        rows = computed(room)
-
-        async def beside():
-            await trio.sleep(0.1 if is_older else 0.0)
-            assert (await room.ask(ENTRY, over(2, prompt=other))).tokens == reference(other, TOKENS, LAYERS)
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(beside)
-            await trio.sleep(0.0 if is_older else 0.1)
-            (recovery,) = await struck(room, over(1), {40: lambda: (room.kill(1), rows.clear())})
-        assert recovery.stall_ms > 1000
+        stall_ms, _, rows = await fail_over_to_a_full_replica(room, WHOLE, (1,), (2,), is_older=is_older)
+        assert stall_ms > 1000
         assert max(rows) <= FEW
+
+
+@pytest.mark.usefixtures("disks")
+@pytest.mark.parametrize("is_older", [True, False])
+@pytest.mark.parametrize(
+    ("layers", "rest", "route", "other_route"), [(FRONT, BACK, (1, 3), (2, 3)), (BACK, FRONT, (3, 1), (3, 2))]
+)
+@virtual
+async def test_chats_in_a_full_pipeline_take_turns_and_recompute_nothing(layers, rest, route, other_route, is_older):
+    async with room_of(layers) as room:
+        await room.add(3, rest, step_ms=40.0)
+        *stalls_ms, rows = await fail_over_to_a_full_replica(room, layers, route, other_route, is_older=is_older)
+        assert max(stalls_ms) > 1000
+        assert max(rows) <= FEW
+
+
+@virtual
+async def test_a_chat_that_cannot_be_swapped_out_is_recomputed(monkeypatch):
+    monkeypatch.setattr(HashEngine, "store", AsyncMock(side_effect=Busy("the disk is full")))
+    async with room_of(BACK) as room:
+        await room.add(3, FRONT, step_ms=40.0)
+        *_, rows = await fail_over_to_a_full_replica(room, BACK, (3, 1), (3, 2), is_older=True)
+        assert max(rows) > FEW
+        assert dict(room.notices)["swap_failed"]["reason"] == "the disk is full"
 
 
 @virtual
