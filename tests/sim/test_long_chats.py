@@ -235,3 +235,16 @@ async def test_a_survivor_that_loads_the_lost_layers_keeps_its_context(script):
         assert survivor.engine.info.layers == survivor.engine.info.spec.whole
         assert await advertised(survivor) == context
         await script.chat(survivor, 0.9 * context / script.context)
+
+
+@long_story
+async def test_a_node_that_repartitions_keeps_the_spare_that_a_response_needs(script):
+    survivor, other = await script.build((156, 80), spares=True)
+    # The survivor can load all layers once it has evicted this model.
+    await administer(survivor, "load", model="hash:8,layer_mb=2")
+    await trio.sleep(60)
+    script.context = await advertised(survivor)
+    attempt = await script.chat(survivor, 0.6, partial(administer, other, "drain"), tokens=300)
+    assert recoveries(attempt) == [("drain", True)]
+    await trio.sleep(30)
+    assert survivor.layers == survivor.engine.info.spec.whole

@@ -355,7 +355,9 @@ class SpareService:
         if spare.engine is not None and spare.engine.health().sessions:
             return ""
         if not self._takes_part():
-            return "this node has left the model"
+            # The requests that still finish on this node's own layers may need the spare for a failover.
+            is_needed = (own := self._served.engine) is not None and own.health().sessions > 0
+            return "" if is_needed and spare.engine is not None else "this node has left the model"
         if self._store.exceeds_disk_limit(use) and not self._is_awaited(spare):
             return "the disk is needed"
         is_unneeded = now >= spare.needed_at + (UNNEEDED_S if spare.engine else SETTLE_S)
