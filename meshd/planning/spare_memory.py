@@ -100,6 +100,10 @@ class SharedKv:
         lent_bytes = min(max(0, own_space - usual_space), sum(weights))
         lent_bytes = max(lent_bytes, min(len(serving) * self.pass_bytes, own_space - least_space))
         own_space = max(own_space - lent_bytes, least_space)
+        if self.sheddable_bytes:
+            # Further weights make way for a new spare's start, so that the serving spares keep their cached chats.
+            shed_bytes = max(0, min(startup_bytes - lent_bytes, own_space + self.sheddable_bytes - held_bytes))
+            own_space, lent_bytes = own_space - shed_bytes, lent_bytes + shed_bytes
         more_bytes = lent_bytes - startup_bytes - max(0, held_bytes - own_space - self.sheddable_bytes)
         awake = {}
         for spare, budget, weight_bytes in zip(serving, budgets, weights, strict=True):

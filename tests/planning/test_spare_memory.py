@@ -45,6 +45,15 @@ def test_the_grants_fit_the_memory_and_what_the_engine_still_holds(shared, spare
         assert held_bytes - shared.sheddable_bytes + spares_bytes <= shared.kv_bytes
 
 
+@given(st.integers(0, 100))
+def test_weights_are_shed_for_a_new_spare_before_a_serving_one_loses_its_chats(held_mb):
+    shared, startup_bytes = node(150, 400), 160 * MB
+    own, (awake,) = shared.divide([SpareUse(RANGES[0], serves=True)], held_mb * MB, startup_bytes)
+    assert awake.space_bytes >= awake.kv_bytes
+    assert own.space_bytes + awake.space_bytes + shared.runtime_bytes + startup_bytes <= shared.kv_bytes
+    assert held_mb * MB - own.space_bytes <= shared.sheddable_bytes
+
+
 @given(nodes)
 def test_both_engines_hold_what_a_sleeping_spare_advertises(shared):
     lost = LayerRange(12, 24)
