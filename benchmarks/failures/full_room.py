@@ -4,8 +4,10 @@ Each node runs with the default settings in a memory cgroup without swap, and it
 (default 500). ``kill`` fills the caches with chats of two turns, and then kills a node during a response at each share of
 the context. The response must equal the undisturbed one. ``allowed_s`` is 3 s plus the time to read the chat's KV cache
 and one token's weights. The next turn runs while the node is away. ``speed_after`` is the decode speed a minute after its
-return, over the speed before. ``cost`` compares a room with one that runs with ``--no-copies``, in turns, and ``context``
-with one of the last release.
+return, over the speed before. ``context`` compares the context with that of the last release.
+
+``cost`` compares the speed of a full room with one that runs with ``--no-copies``, in turns. There each node is pinned to a
+core, because a standby's work must not take the CPU of the node that it protects.
 
 In three more rooms of shards, the last node differs: it has less memory, a fake integrated GPU, or the last release. There,
 ``limit`` kills each node in a chat of ``context_after_failure`` tokens, which must survive, and in one of the whole context,
@@ -21,13 +23,13 @@ import os
 import random
 import statistics
 import time
-from itertools import pairwise
+from itertools import cycle, pairwise
 
-from benchmarks import Recorder
+from benchmarks import Recorder, ratio_fields
 from benchmarks.failures.spares import DISK_MB_PER_S, STRUCK_AT, CappedRoom, Device, Setting, dense, uncache
 from benchmarks.rigs.cgroups import MB
 from benchmarks.rigs.gguf_file import FOLDER, pulled
-from benchmarks.rigs.versions import release
+from benchmarks.rigs.versions import in_turns, release
 from meshd.errors import MeshdError
 from meshd.models.sizes.experts import read_bytes
 from meshd.models.sizes.kv_budget import kv_bytes_for
@@ -188,23 +190,28 @@ def kills(room):
     }
 
 
-def cost(room, model):
-    with CappedRoom(room.capped.setting, "auto", "--no-copies") as off:
-        off.start(model)
-        written_mb = room.capped.written_mb
-        room.capped.answer("n1", prompt("short", 16), 16)
-        short_mb = room.capped.written_mb - written_mb
-        room.fill("cost")
+def cost(setting, model):
+    cores = cycle(sorted(os.sched_getaffinity(0)))
+    devices = [Device(setting.memory_mb, ["taskset", "-c", str(next(cores))]) for _ in range(setting.nodes)]
+    with CappedRoom(setting, "auto") as on, CappedRoom(setting, "auto", "--no-copies") as off:
+        for capped in (on, off):
+            capped.start(model, devices)
+        written_mb = on.written_mb
+        on.answer("n1", prompt("short", 16), 16)
+        short_mb = on.written_mb - written_mb
+        for capped in (on, off):
+            FullRoom(capped, model.spec).fill("cost")
         decode, prefill = [], []
         for number in range(ROUNDS):
-            order = (room.capped, off) if number % 2 else (off, room.capped)
-            got = {capped: capped.answer("n1", prompt(number, 256), 64) for capped in order}
-            decode.append(sum(got[off].gaps_ms) / sum(got[room.capped].gaps_ms))
-            prefill.append(got[off].first_ms / got[room.capped].first_ms)
+            got = {capped: capped.answer("n1", prompt(number, 256), 64) for capped in in_turns((on, off), number)}
+            if got[on].gaps_ms:
+                decode.append(sum(got[off].gaps_ms) / sum(got[on].gaps_ms))
+            prefill.append(got[off].first_ms / got[on].first_ms)
         return {
             "part": "cost",
-            "decode": statistics.median(decode),
-            "prefill": statistics.median(prefill),
+            "decode": ratio_fields(decode),
+            "prefill": ratio_fields(prefill),
+            "token_ms": statistics.median(got[off].gaps_ms),
             "short_request_written_mb": short_mb,
         }
 
@@ -237,7 +244,12 @@ def in_room(model, kind):
     # With tied embeddings, the first shard and the last one both have that table.
     shard_mb = statistics.mean(spec.weight_bytes(LayerRange(*layers)) for layers in pairwise(edges)) / MB
     memory_mb = OVERHEAD_MB + int(shard_mb / WEIGHTS_SHARE)
-    with CappedRoom(Setting(None, nodes, capacity_mb=0, memory_mb=memory_mb, tokens=0), "auto") as capped:
+    setting = Setting(None, nodes, capacity_mb=0, memory_mb=memory_mb, tokens=0)
+    if "cost" in PARTS and kind in EQUAL_ROOMS:
+        yield cost(setting, model)
+    if PARTS == ["cost"]:
+        return
+    with CappedRoom(setting, "auto") as capped:
         capped.start(model, devices_of(kind, memory_mb) if kind in MIXED_ROOMS else None)
         room = FullRoom(capped, spec)
         capacity_mb = statistics.mean(room.get(name, "/mesh/peers")["self"]["capacity_mb"] for name in room.names)
@@ -252,9 +264,7 @@ def in_room(model, kind):
             yield from limits(room) if "limit" in PARTS else ()
             return
         if "context" in PARTS:
-            yield {"part": "context", "over_release": room.context / context_of_release(capped.setting, model)}
-        if "cost" in PARTS:
-            yield cost(room, model)
+            yield {"part": "context", "over_release": room.context / context_of_release(setting, model)}
         if "kill" in PARTS:
             yield from kills(room)
 
