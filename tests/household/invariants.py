@@ -69,16 +69,15 @@ def judge_response(request, response, expected, circumstances):
 def judge_recovery(event, cache, circumstances, spills=True):
     """Return how a `recovered` event violates an invariant, or None.
 
-    Nothing bounds the cost of a second loss, or of a failover to a released node, which ``spills`` nothing to disk.
+    Nothing bounds the cost of a second loss, of a chat that is longer than the room has promised to protect, or of a failover
+    to a released node, which ``spills`` nothing to disk.
     """
     if not event["exact"]:
         return Violation("inexact failover", f"layers {event['layers']} ({event['reason']})")
     bound = _RECOMPUTED_IN_PREFILL.get(cache, _RECOMPUTED) if circumstances.was_prefilling else _RECOMPUTED
-    if (
-        spills
-        and not circumstances.exceeds_promise
-        and event["replayed_tokens"] > bound + circumstances.replication_lag
-    ):
+    is_too_long = circumstances.losses and event["replayed_tokens"] > circumstances.surviving_context
+    is_bounded = spills and not (circumstances.exceeds_promise or is_too_long)
+    if is_bounded and event["replayed_tokens"] > bound + circumstances.replication_lag:
         standby = "spare" if event["from_disk"] else "replica"
         counts = f"recomputed {event['replayed_tokens']} tokens and restored {event['copied_tokens']}"
         return Violation("recomputation", f"a {standby} {counts} ({event['reason']})")

@@ -74,6 +74,8 @@ def test_a_failover_may_recompute_what_was_not_yet_replicated():
     event = {"exact": True, "from_disk": True, "reason": "reset", "replayed_tokens": 600, "copied_tokens": 0}
     assert judge_recovery(event, "dense", Circumstances(1000, ["kill"])).invariant == "recomputation"
     assert judge_recovery(event, "dense", Circumstances(1000, ["kill"], replication_lag=400)) is None
+    assert judge_recovery(event, "dense", Circumstances(1000, ["kill"], surviving_context=599)) is None
+    assert judge_recovery(event, "dense", Circumstances(1000, ["kill"], surviving_context=600)) is not None
 
 
 def test_a_traceback_is_found_between_events():
