@@ -140,6 +140,11 @@ def test_a_seed_in_which_three_nodes_must_move_to_close_a_gap() -> None:
 
 
 @pytest.mark.slow
+def test_a_seed_in_which_a_request_waited_for_a_node_that_came_back_too_busy_to_be_verified() -> None:
+    _run(216296265, 1, "--mode", "long", "--faults-s", "20")
+
+
+@pytest.mark.slow
 def test_a_seed_repeats() -> None:
     first, again = (_run(BASE, 1, *SMALL)[0] for _ in range(2))
     assert (first["trace"], first["simulated_s"]) == (again["trace"], again["simulated_s"])

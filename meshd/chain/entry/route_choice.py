@@ -3,7 +3,7 @@
 A route that has the request's KV state is preferred to the planner's choice, and a route with free KV memory to one
 that would evict another chat. Without a live route, a request waits up to a second if the missing layers are about to
 be verified, and until its deadline (if it has one) while nodes load them. Every request waits for nodes that may be in
-a brief network outage.
+a brief network outage, and then for their verification.
 
 This comes after the wait for the model to load (`meshd.hosting.room_list.readiness`). It loads nothing, and needs nodes
 that this particular request can use, such as its pinned ones. A request with ``kv: stateless`` chooses a route for
@@ -73,6 +73,8 @@ class RouteWait:
         # Until this time, the request waits for the missing layers to be assigned to a node that has none yet.
         self.settles_by = began + PLACEMENT_WAIT_S
         self.reconnect = ReconnectDeadline()
+        # Until this time, the request waits for the verification of a node that is back from an outage.
+        self.readmitted_by = began
 
     def left_s(self) -> float | None:
         """Return the time to the deadline, or None without one."""
@@ -249,8 +251,10 @@ class RouteChooser:
         if progress is not None:
             wait.saw_layers_arrive(progress, now)
         awaited = [wait.reconnect.renew(replicas.members_overlapping(layers), now) for layers in gap.missing]
-        may_return = bool(awaited) and all(awaited) and left_s != 0.0
-        if may_return or (pending and now < proven_by):
+        if awaited and all(awaited) and left_s != 0.0:
+            wait.readmitted_by = now + (ADMISSION_WAIT_S if left_s is None else min(ADMISSION_WAIT_S, left_s))
+            return
+        if pending and now < max(proven_by, wait.readmitted_by):
             return
         room_may_settle = bool(left_s) and now < wait.settles_by
         if room_may_settle and awaits_placement(self._roster.directory, spec):
