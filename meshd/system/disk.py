@@ -162,7 +162,8 @@ def read_once(path: Path, start: int, size: int, piece_bytes: int) -> Iterator[b
 
 def _is_cached(path: Path, start: int, size: int) -> bool:
     """Return whether most of a file's byte range is in the Linux page cache. Always False on other systems."""
-    if sys.platform != "linux" or not size:
+    is_linux = sys.platform == "linux"
+    if not (is_linux and size):
         return False
     before = start % mmap.PAGESIZE
     pages = bytearray(-(-(before + size) // mmap.PAGESIZE))

@@ -30,7 +30,9 @@ def is_on_card(folder: Path) -> bool:
 
 def _device_number(folder: Path) -> str:
     number = folder.stat().st_dev
-    return "" if sys.platform == "win32" else f"{os.major(number)}:{os.minor(number)}"
+    if sys.platform != "win32":
+        return f"{os.major(number)}:{os.minor(number)}"
+    return ""
 
 
 def vacant_mount_point(path: Path) -> Path | None:
