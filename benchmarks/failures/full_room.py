@@ -52,6 +52,7 @@ WEIGHTS_SHARE = 0.75
 RESPONSE_TOKENS = STRUCK_AT + 12
 FILLERS = 4  # This many chats fill one node's cache.
 HEALED_AFTER_S = 60
+QUIET_S = 5
 ROUNDS = 10
 GIVE_UP_S = 60  # A client retries a chat that is too long for the survivor for this long.
 
@@ -88,6 +89,13 @@ class FullRoom:
         for number in range(FILLERS * self.capped.hive("n1").min_replicas):
             ids = prompt(f"{seed} {number}", self.context // FILLERS - 40)
             self.capped.answer("n1", ids + self.capped.answer("n1", ids, 2).tokens + prompt(0, 8), 2)
+
+    def catch_up(self):
+        """Wait until the earlier chats are replicated and spilled, so that their cost is not charged to later ones."""
+        written_mb = -1.0
+        while self.capped.written_mb > written_mb + 1:
+            written_mb = self.capped.written_mb
+            time.sleep(QUIET_S)
 
     def token_ms(self):
         return statistics.median(self.capped.answer("n1", prompt("speed", 32), 64).gaps_ms)
@@ -201,6 +209,7 @@ def cost(setting, model):
         short_mb = on.written_mb - written_mb
         for capped in (on, off):
             FullRoom(capped, model.spec).fill("cost")
+        FullRoom(on, model.spec).catch_up()
         decode, prefill = [], []
         for number in range(ROUNDS):
             got = {capped: capped.answer("n1", prompt(number, 256), 64) for capped in in_turns((on, off), number)}
@@ -247,7 +256,7 @@ def in_room(model, kind):
     setting = Setting(None, nodes, capacity_mb=0, memory_mb=memory_mb, tokens=0)
     if "cost" in PARTS and kind in EQUAL_ROOMS:
         yield cost(setting, model)
-    if PARTS == ["cost"]:
+    if {"kill", "context", "limit"}.isdisjoint(PARTS):
         return
     with CappedRoom(setting, "auto") as capped:
         capped.start(model, devices_of(kind, memory_mb) if kind in MIXED_ROOMS else None)
