@@ -245,7 +245,8 @@ class AnnouncedContext:
             return True
         offers = [directory.members[node].advert.offer for node in self._nodes]
         has_new_model = bool(self._other_models_in(directory, or_loading=True) - self._other_models)
-        return any(offer.spares or offer.loading for offer in offers) and not has_new_model
+        # Another model shortens the context for good, but by how much shows only once the spares have gone back to sleep.
+        return any(offer.spares or offer.loading for offer in offers) and (self.held > 0 or not has_new_model)
 
     def _other_models_in(self, directory: Directory, *, or_loading: bool) -> set[tuple[NodeId, str]]:
         """Return the nodes of the route and the digests of their other models in memory."""

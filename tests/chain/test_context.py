@@ -1,0 +1,26 @@
+"""When the announced context follows a loss of memory."""
+
+from dataclasses import replace
+
+from meshd.chain.context import AnnouncedContext
+from meshd.directory import Directory, Member
+from meshd.vocabulary import LayerRange, Offer, Spare
+from tests.planning.specs import advert, node, spec
+
+
+def room(tokens, *others):
+    """Return a lone node with a spare, which holds ``tokens`` beside the ``others`` models."""
+    own = advert(1, 1000, (0, 30))
+    offer = replace(own.offer, kv_tokens=tokens, spares=(Spare(LayerRange(0, 1)),))
+    return Directory(node(1)).replace([Member(replace(own, offers=(offer, *others)), admitted=True)])
+
+
+def lengths(*rooms):
+    announced = AnnouncedContext(lambda: 0)
+    return [announced.tokens(each, spec(), now) for now, each in enumerate(rooms)]
+
+
+def test_another_model_shortens_the_context_at_once_but_not_by_what_a_spare_has_borrowed():
+    other = Offer("other", "e", "bf16", num_layers=1, layers=LayerRange(0, 1))
+    assert lengths(room(2048), room(1800, other)) == [2048, 1800]
+    assert lengths(room(2048), room(1000), room(869, other)) == [2048, 2048, 2048]
