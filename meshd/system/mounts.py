@@ -30,9 +30,10 @@ def is_on_card(folder: Path) -> bool:
 
 def _device_number(folder: Path) -> str:
     number = folder.stat().st_dev
+    written = ""
     if sys.platform != "win32":
-        return f"{os.major(number)}:{os.minor(number)}"
-    return ""
+        written = f"{os.major(number)}:{os.minor(number)}"
+    return written
 
 
 def vacant_mount_point(path: Path) -> Path | None:
