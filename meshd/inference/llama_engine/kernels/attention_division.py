@@ -3,12 +3,14 @@
 A *query* is one attention head of one row, and a *task* is consecutive queries that share a session and a KV head. Each
 task reads all its keys and values, so more tasks mean more memory traffic. A prefill has enough tasks for every thread.
 A decode step has only one per KV head, so on a long context its tasks are *split* into spans of cells instead (see
-attention_split.c). The division never affects the results.
+attention_split.c). A task whose scores exceed its thread's memory is *tiled*: it keeps the first of them, and computes
+the others a second time. The division never affects the results.
 """
 
 from __future__ import annotations
 
 import heapq
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -27,12 +29,11 @@ _MAX_PREFILL_QUERIES: Final = 96
 _MIN_PREFILL_QUERIES: Final = 24
 # Wider heads get one query for this many dimensions. Each thread's scores are then a quarter the size of the F16 keys.
 _DIMENSIONS_PER_QUERY: Final = 8
-# They get fewer if all threads together would hold more scores than this (1 GiB), which no memory budget includes.
-_MAX_WIDE_HEAD_SCORES: Final = 1 << 28
 # This limits the attention scores of a prefill task, unless it is already down to its minimum of queries.
 _MAX_PREFILL_SCORES: Final = 1 << 19
 # Reading a cell takes about as long as computing this many queries on it.
 _READ_COST: Final = 8
+_SCORING_SHARE: Final = 0.5  # Computing the scores takes about this share of a task's time.
 # Tasks stay whole if no thread then gets more than this multiple of its share. A split costs about as much.
 _MAX_IMBALANCE: Final = 1.2
 # Keys with fewer elements per head stay in the CPU's caches, where rereading them costs less than a split.
@@ -69,6 +70,11 @@ class AttentionTask(NamedTuple):
     def cost(self) -> int:
         return (self.queries + _READ_COST) * max(self.cells, 1)
 
+    @property
+    def scores_bytes(self) -> int:
+        """The memory for the task's scores, and for a pointer to each cell."""
+        return (4 * self.queries + 8) * self.cells
+
     def divided(self, parts: int) -> list[AttentionTask]:
         """Return at most ``parts`` tasks of about equal size that cover the same queries."""
         step = -(-self.queries // parts)
@@ -87,8 +93,13 @@ class TaskDivision:
     split: list[AttentionTask]
 
 
-def divide(heads: HeadLayout, groups: Sequence[tuple[int, int]], threads: int) -> TaskDivision:
-    """Return the tasks for consecutive groups of rows, each given as its numbers of rows and cells."""
+def divide(
+    heads: HeadLayout, groups: Sequence[tuple[int, int]], threads: int, memory_bytes: int = sys.maxsize
+) -> TaskDivision:
+    """Return the tasks for consecutive groups of rows, each given as its numbers of rows and cells.
+
+    All threads together have ``memory_bytes`` for scores. Splits cannot be tiled, so their scores always fit.
+    """
     undivided = []
     end = 0
     for rows, cells in groups:
@@ -100,12 +111,14 @@ def divide(heads: HeadLayout, groups: Sequence[tuple[int, int]], threads: int) -
     for group in undivided:
         own_threads = -(-threads * group.cost // total)
         is_decode = _is_decode(group, heads, threads)
-        most = MAX_DECODE_QUERIES if is_decode else _prefill_queries(group.cells, heads.width, threads)
-        parts = -(-group.queries // most)
         if is_decode and _may_split(group, heads, own_threads):
-            long += group.divided(parts)
-        else:
-            whole += group.divided(max(parts, own_threads))
+            tasks = group.divided(-(-group.queries // MAX_DECODE_QUERIES))
+            if heads.cache_heads * sum(task.scores_bytes for task in long + tasks) <= memory_bytes:
+                long += tasks
+                continue
+        most = MAX_DECODE_QUERIES if is_decode else _prefill_queries(group.cells, heads.width)
+        most = _cheapest_queries(most, group.cells, memory_bytes // threads)
+        whole += group.divided(max(-(-group.queries // most), own_threads))
     if not long or imbalance([task.cost for task in long + whole] * heads.cache_heads, threads) <= _MAX_IMBALANCE:
         return TaskDivision(long + whole, [])
     return TaskDivision(whole, long)
@@ -126,12 +139,29 @@ def _may_split(group: AttentionTask, heads: HeadLayout, threads: int) -> bool:
     return lacks_queries and has_enough_spans and group.cells * heads.width >= _MIN_SPLIT_ELEMENTS
 
 
-def _prefill_queries(cells: int, width: int, threads: int) -> int:
-    """Return the number of queries for each task of a prefill."""
-    cells = max(cells, 1)
-    affordable = _MAX_WIDE_HEAD_SCORES // (cells * threads)
-    for_width = min(width // _DIMENSIONS_PER_QUERY, affordable - affordable % _QUERIES_AT_ONCE)
-    return min(max(_MAX_PREFILL_SCORES // cells, for_width, _MIN_PREFILL_QUERIES), _MAX_PREFILL_QUERIES)
+def _prefill_queries(cells: int, width: int) -> int:
+    """Return the number of queries for each task of a prefill, if memory is plentiful."""
+    for_width = width // _DIMENSIONS_PER_QUERY
+    return min(max(_MAX_PREFILL_SCORES // max(cells, 1), for_width, _MIN_PREFILL_QUERIES), _MAX_PREFILL_QUERIES)
+
+
+def _cheapest_queries(most: int, cells: int, thread_bytes: int) -> int:
+    """Return the fastest number of queries for a task, up to ``most``. Fewer read the cache more often, and more are tiled."""
+
+    def cost_per_query(queries: int) -> float:
+        task = AttentionTask(0, queries, cells)
+        rescored_share = max(0.0, 1 - thread_bytes / task.scores_bytes)
+        return task.cost * (1 + _SCORING_SHARE * rescored_share) / queries
+
+    if AttentionTask(0, most, cells).scores_bytes <= thread_bytes:
+        return most
+    return min((most, *range(_QUERIES_AT_ONCE, most, _QUERIES_AT_ONCE)), key=cost_per_query)
+
+
+def untiled_bytes_per_cell(width: int, threads: int) -> int:
+    """Return the memory for each cell of a long context with which no task is smaller than it could be, or tiled."""
+    prefill = AttentionTask(0, _prefill_queries(sys.maxsize, width), 1)
+    return max(threads * prefill.scores_bytes, AttentionTask(0, MAX_DECODE_QUERIES, 1).scores_bytes)
 
 
 def imbalance(costs: Sequence[int], threads: int) -> float:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import Final
 
 import numpy as np
@@ -25,6 +26,7 @@ _SPLIT: Final = np.dtype([("queries", "i4", 2), ("head", "i8"), ("scratch", "u8"
 # With this many threads, each waits for a stalled one about as long as summing all values alone would take. Fewer
 # threads give up sooner, because they lose less by it.
 _PATIENT_THREADS: Final = 8
+_ALIGNMENT_BYTES: Final = 64
 _NO_SPANS: Final[Array] = np.zeros((0, 3), np.int32)
 
 
@@ -71,6 +73,7 @@ class AttentionWork:
         self.address = ctypes.addressof(self._plan)
         self._split_plan = _SplitPlan()
         self._groups: list[tuple[int, int]] = []
+        self.size_bytes = 0  # The present plan uses this much of the scratch memory.
         # The C structs point into the following arrays.
         self._lists: tuple[Array, ...] = ()
         self._memory: Array = None
@@ -99,17 +102,25 @@ class AttentionWork:
             self._groups = rounded
 
     def _lay_out(self, groups: Sequence[tuple[int, int]]) -> None:
-        division = divide(self._heads, groups, self._threads)
+        # Each thread needs this much for the two spans of a tiled task.
+        least_bytes = 2 * self._bytes_for(MAX_DECODE_QUERIES, VALUE_SPAN_CELLS)
+        scores_bytes = max(0, self._scratch.limit_bytes - least_bytes * self._threads)
+        division = divide(self._heads, groups, self._threads, scores_bytes)
         splits = [(task, head) for task in division.split for head in range(self._heads.cache_heads)]
         cells = [task.cells for task, _ in splits]
         key_cells = key_span_cells(cells, self._threads)
-        sizes = {(task.queries, task.cells) for task in division.whole}
-        sizes |= {(task.queries, max(key_cells, VALUE_SPAN_CELLS)) for task in division.split}
-        per_thread = max(self._bytes_for(*size) for size in sizes)
-        offsets = [per_thread * self._threads]
-        for task, _ in splits:
-            offsets.append(offsets[-1] + self._bytes_for(task.queries, task.cells))
-        self._memory = self._scratch.of(offsets.pop())
+        split_sizes = [self._bytes_for(task.queries, task.cells) for task, _ in splits]
+        share_bytes = max(least_bytes, (self._scratch.limit_bytes - sum(split_sizes)) // self._threads)
+        share_bytes -= share_bytes % _ALIGNMENT_BYTES
+        whole_sizes = {(task.queries, task.cells) for task in division.whole}
+        sizes = [min(self._bytes_for(*size), share_bytes) for size in whole_sizes]
+        # A span of keys is never tiled, so it is shortened until it fits.
+        key_cells = min(key_cells, share_bytes // least_bytes * VALUE_SPAN_CELLS)
+        sizes += [self._bytes_for(task.queries, max(key_cells, VALUE_SPAN_CELLS)) for task in division.split]
+        per_thread = max(sizes)
+        offsets = list(accumulate(split_sizes, initial=per_thread * self._threads))
+        self.size_bytes = max(offsets.pop(), 4 * max(cells for _, cells in groups))  # The scalar kernel cannot tile.
+        self._memory = self._scratch.of(self.size_bytes)
 
         self.tasks = np.array([(task.begin, task.end) for task in division.whole], np.int32)
         plan = self._plan

@@ -223,14 +223,17 @@ def _mapped(size: int, *, small_pages: bool) -> Array:
 class Scratch:
     """A growable scratch buffer that the kernel calls of one context share.
 
-    Callers must keep a reference to the array they receive, because a larger one may replace it.
+    Callers must keep a reference to the array they receive, because a larger one may replace it. Callers that can work in
+    less memory stay within ``limit_bytes``. A buffer with a limit has that size from the start, so it is not replaced.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, limit_bytes: int | None = None) -> None:
+        self.limit_bytes = limit_bytes or sys.maxsize
+        self._first_bytes = limit_bytes or 0
         self._memory = lazy_zeros(0)
 
     def of(self, size: int) -> Array:
         """Return a scratch buffer of at least ``size`` bytes."""
         if len(self._memory) < size:
-            self._memory = lazy_zeros(2 * size)
+            self._memory = lazy_zeros(self._first_bytes if size <= self._first_bytes else 2 * size)
         return self._memory

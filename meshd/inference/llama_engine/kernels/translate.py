@@ -35,13 +35,14 @@ class SliceKernels:
         parts: Iterable[Part],
         nodes: Iterable[GgmlTensor],
         threads: int = 1,
+        attention_scratch: Scratch | None = None,
     ) -> None:
         self.kernels = kernels
         self.most_threads = max(threads, device.cores(efficient=True))
         used = (node.source(0) for node in nodes if kernel_for(node) == PRODUCT)
         self.weights = PackedMatrices(kernels, parts, used, threads)
         self.product_scratch = Scratch()
-        self.attention_scratch = Scratch()
+        self.attention_scratch = attention_scratch or Scratch()
         self.indexer_scratch = Scratch()
         self.selection_scratch = Scratch()
 

@@ -83,11 +83,11 @@ def attention_node(shape, kind, cells, rows=1):
     return node
 
 
-def causal_work(kernels, node, cells, threads):
+def causal_work(kernels, node, cells, threads, limit_bytes=None):
     """Return the work for a node whose rows are the last tokens of a context of ``cells`` tokens."""
     rows = node.ne[2]
     sees = np.array([(0, cells - rows + 1 + row) for row in range(rows)], np.int32)
-    work = AttentionWork(node, kernels, Scratch(), threads)
+    work = AttentionWork(node, kernels, Scratch(limit_bytes), threads)
     work.assign(np.arange(cells, dtype=np.int32), sees, [(rows, cells)])
     return work
 

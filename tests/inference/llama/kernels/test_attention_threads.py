@@ -111,10 +111,30 @@ def test_two_threads_split_nothing_without_need(heads, groups, queries):
     assert not division.split
 
 
+@pytest.mark.parametrize("name", SHAPES)
+@pytest.mark.parametrize(("cells", "threads"), [(LONG, 16), (8 * LONG, 2), (8 * LONG, 64)])
+@pytest.mark.parametrize("limit_mb", [192, 1024])
+@pytest.mark.parametrize("rows", [1, 8, 256])
+def test_the_scores_stay_within_their_memory(builds, *, name, cells, threads, limit_mb, rows):
+    """With 72 queries each, 64 threads would hold 18 GiB of scores for a million cells."""
+    work = causal_work(builds[0], attention_node(SHAPES[name], F16, 1, rows), cells, threads, limit_mb << 20)
+    assert work.size_bytes <= limit_mb << 20
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [F16, Q8_0])
+@pytest.mark.parametrize("limit_bytes", [1, 3 << 20], ids=["least memory", "some memory"])
 @pytest.mark.parametrize(
-    ("cells", "threads", "queries"), [(LONG, 16, 72), (8 * LONG, 2, 72), (8 * LONG, 8, 30), (8 * LONG, 32, 24)]
+    ("shape", "cells", "rows"),
+    [
+        (HeadShape(2, 2, 160, 96, sinks=True), 150_001, 1),
+        (HeadShape(8, 1, 64, 64), 40_000, 5),
+        (SHAPES["gqa-2"], 30_003, 2),
+    ],
 )
-def test_a_deep_prefill_of_wide_heads_limits_the_memory_for_its_scores(cells, threads, queries):
-    """With 72 queries each, 32 threads would hold 9 GiB of scores for a million cells."""
-    division = divide(HeadLayout(1, 64, 576), [(256, cells)], threads)
-    assert max(task.queries for task in division.whole) == queries
+def test_tiled_tasks_give_the_bits_of_whole_ones(builds, *, kind, limit_bytes, shape, cells, rows):
+    node = attention_node(shape, kind, cells, rows)
+    for kernels in builds:
+        whole, tiled = (causal_work(kernels, node, cells, 2, limit) for limit in (None, limit_bytes))
+        assert tiled.size_bytes < whole.size_bytes
+        np.testing.assert_array_equal(result_bits(tiled, node, 2), result_bits(whole, node, 2))

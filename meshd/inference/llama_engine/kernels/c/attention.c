@@ -403,7 +403,8 @@ void score_keys(const Task *task) {
     }
 }
 
-static void sum_values(const Task *task) {
+void sum_values(const Task *task) {
+    for (int64_t i = 0; i < task->queries; i++) start_sums(task->softmax + i, top_of(task->softmax + i));
     const Tensor *v = task->node->src[2];
     locate(task, v, task->head, task->plan->cells + task->begin);
     int64_t results = task->queries * round_up(v->ne[0], PANEL);
@@ -428,7 +429,6 @@ void write_results(const Task *given) {
 
 void attend_task(const Task *task) {
     score_keys(task);
-    for (int64_t i = 0; i < task->queries; i++) start_sums(task->softmax + i, top_of(task->softmax + i));
     sum_values(task);
     write_results(task);
 }

@@ -147,6 +147,50 @@ static void finish_call(Worker *worker) {
     shared->is_abandoned = 0;
 }
 
+/* Point `part` at the span of a task that starts at the cell `first`, and compute its scores. */
+NO_INLINE void score_tile(const Task *task, int64_t first, Task *part) {
+    part->begin = task->begin + first;
+    part->cells = smaller(SPAN_CELLS, task->cells - first);
+    score_keys(part);
+}
+
+/* Compute a task in `size` bytes of scratch memory. If its scores do not fit, those of the later cells are computed
+ * twice: once for their maximum, and once for the weights. */
+NO_INLINE void attend_within(const Task *task, char *scratch, int64_t size) {
+    int64_t width = larger(task->node->src[1]->ne[0], task->node->src[2]->ne[0]), queries = task->queries;
+    if (attention_scratch(queries, task->cells, width) <= size) {
+        attend_task(task);
+        return;
+    }
+    int64_t span_bytes = attention_scratch(queries, SPAN_CELLS, width);
+    int64_t empty_bytes = attention_scratch(queries, 0, width);
+    Task kept = *task, part = *task;
+    kept.cells = 0;
+    for (int64_t used = span_bytes + empty_bytes; (used += span_bytes - empty_bytes) <= size;) kept.cells += SPAN_CELLS;
+    part.cells = SPAN_CELLS;
+    place_task(&part, scratch);
+    place_task(&kept, scratch + span_bytes);
+
+    score_keys(&kept);
+    for (int64_t first = kept.cells; first < task->cells; first += SPAN_CELLS) {
+        score_tile(task, first, &part);
+        NO_UNROLL for (int64_t i = 0; i < queries; i++)
+            kept.softmax[i].tops = higher_lanes(kept.softmax[i].tops, part.softmax[i].tops);
+    }
+    sum_values(&kept);
+    for (int64_t first = kept.cells; first < task->cells; first += SPAN_CELLS) {
+        score_tile(task, first, &part);
+        NO_UNROLL for (int64_t i = 0; i < queries; i++) start_sums(part.softmax + i, kept.softmax[i].top);
+        weigh_span(&part, part.scores);
+        NO_UNROLL for (int64_t i = 0; i < queries; i++) kept.softmax[i].sums += part.softmax[i].sums;
+        for (int64_t d = 0; d < task->node->ne[0]; d += STRIP) {
+            Prefetch next = convert_values(&part, d);
+            add_converted(&part, at(&kept, kept.vectors, 0, d), 0, queries, 0, &next);
+        }
+    }
+    write_results(&kept);
+}
+
 /* Whole tasks run between the keys and the values of the splits, where threads would otherwise wait. */
 KERNEL(attend) {
     if (thread >= call->most_threads) return;
@@ -172,7 +216,7 @@ KERNEL(attend) {
         } else if (job < first_values) {
             const int32_t *queries = plan->tasks[(job - first_task) % plan->task_count];
             Task task = task_of(call->node, plan, queries, (job - first_task) / plan->task_count, worker.scratch);
-            attend_task(&task);
+            attend_within(&task, worker.scratch, plan->scratch_size);
         } else if (!__atomic_load_n(&shared->is_abandoned, __ATOMIC_RELAXED)) {
             add_span(&worker, shared->value_spans + (job - first_values));
         }

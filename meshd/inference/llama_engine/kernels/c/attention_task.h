@@ -47,6 +47,8 @@ INLINE void start_sums(Softmax *softmax, float top) {
     softmax->sums = (longs){0};
 }
 
+/* Return the bytes of scratch memory that hold all scores of a task. */
+EXPORT int64_t attention_scratch(int64_t queries, int64_t cells, int64_t width);
 /* Return the task for the queries [begin, end) of a KV head, without touching `scratch`. */
 Task task_of(const Tensor *node, const AttentionPlan *plan, const int32_t queries[2], int64_t head, char *scratch);
 /* Point a task's buffers into `scratch`. */
@@ -56,6 +58,8 @@ void attend_task(const Task *task);
 
 /* Initialise the softmax states, and compute the scores. */
 void score_keys(const Task *task);
+/* Turn the scores into softmax weights, and sum the weighted values. */
+void sum_values(const Task *task);
 /* Compute a span's softmax weights from `scores`, and locate its values. */
 void weigh_span(const Task *task, const float *scores);
 /* Convert STRIP dimensions of a span's values to floats, starting at dimension `d`. Return what to read next. */
