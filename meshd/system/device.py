@@ -89,11 +89,32 @@ def memory(root: Path = _ROOT) -> Memory:
     if "MemTotal" not in machine:
         raise OSError(errno.ENOENT, "no MemTotal in /proc/meminfo")
     free = machine.get("MemAvailable", machine.get("MemFree", 0) + machine.get("Cached", 0)) * 1024
+    free += _zfs_cache_bytes(root)
     total = machine["MemTotal"] * 1024
     for group in _groups(root, "memory"):
         for limit, used in _memory_limits(group):
             free, total = min(free, max(0, limit - used)), min(total, limit)
     return Memory(free, total)
+
+
+def _zfs_cache_bytes(root: Path) -> int:
+    """Return the part of ZFS's cache (the ARC) that it gives up on demand. Linux counts the whole cache as used."""
+    rows = (line.split() for line in _read(_under(root, "proc/spl/kstat/zfs/arcstats")).splitlines())
+    sizes = {row[0]: number for row in rows if row and row[0] in ("size", "c_min") for number in _numbers(row[-1])}
+    return max(0, sizes.get("size", 0) - sizes.get("c_min", 0))
+
+
+def oom_kills(root: Path = _ROOT) -> int:
+    """Return how many processes Linux has killed for lack of memory, in this process's cgroup or else on the machine."""
+    innermost_first = sorted(_groups(root, "memory"), key=lambda group: -len(group.parts))
+    files = [group / name for group in innermost_first for name in ("memory.events", "memory.oom_control")]
+    counters = (_pairs(_read(file), "oom_kill ") for file in (*files, root / "proc/vmstat"))
+    return next((found["oom_kill"] for found in counters if found), 0)
+
+
+def mapped_bytes(pid: int, root: Path = _ROOT) -> int:
+    """Return the resident size of a process's mapped files on Linux. Elsewhere `private_bytes` includes them."""
+    return _pairs(_read(root / f"proc/{pid}/status"), "RssFile").get("RssFile", 0) * 1024
 
 
 def private_bytes(pid: int, root: Path = _ROOT) -> int:

@@ -1,7 +1,4 @@
-"""Estimates the memory available for models on each operating system. Sizes are in bytes. Raises OSError.
-
-Call this before loading a model, because it cannot distinguish this node's models from other programs.
-"""
+"""Estimates the memory available for models on each operating system. Sizes are in bytes. Raises OSError."""
 
 from __future__ import annotations
 
@@ -52,9 +49,7 @@ def memory_offer(own_bytes: int) -> MemoryOffer:
     memory = device.memory()
     memory = replace(memory, free=memory.free + own_bytes)
     if sys.platform == "darwin":
-        import psutil  # noqa: PLC0415 - psutil is installed only on systems without /proc.
-
-        offer = of_mac(memory, psutil.virtual_memory().wired)
+        offer = _of_this_mac(memory)
     elif sys.platform == "win32":
         # The value stays 0 in a virtual machine whose firmware lists no memory modules.
         installed_kb = ctypes.c_uint64()
@@ -63,6 +58,20 @@ def memory_offer(own_bytes: int) -> MemoryOffer:
     else:
         offer = of_linux(memory, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
     return offer
+
+
+def ram_offer(memory: device.Memory) -> int:
+    """Return only `MemoryOffer.ram` for a measurement, which is cheap."""
+    return _of_this_mac(memory).ram if sys.platform == "darwin" else memory.free
+
+
+def _of_this_mac(memory: device.Memory) -> MemoryOffer:
+    wired = 0
+    if sys.platform == "darwin":
+        import psutil  # noqa: PLC0415 - psutil is installed only on systems without /proc.
+
+        wired = psutil.virtual_memory().wired
+    return of_mac(memory, wired)
 
 
 def of_mac(memory: device.Memory, wired: int) -> MemoryOffer:

@@ -199,3 +199,32 @@ def test_the_processors_temperature(tmp_path: Path) -> None:
     assert device.temperature(tmp_path) == 48.3, "a Raspberry Pi's"
     a_machine(tmp_path, {f"{chip}0/name": "coretemp", f"{chip}0/temp1_input": "61000", f"{chip}0/temp2_input": "64000"})
     assert device.temperature(tmp_path) == 64.0
+
+
+def test_what_zfs_would_give_up_is_free(tmp_path):
+    arcstats = f"9 1 0x01 147 39984 1 2\nname type data\nc_min 4 {256 * MB}\nc_max 4 1\nsize 4 {1280 * MB}\nl2_size 4 7"
+    assert free_and_total(a_machine(tmp_path, {"proc/spl/kstat/zfs/arcstats": arcstats})) == (7168, 8192)
+
+
+@pytest.mark.parametrize(
+    ("files", "kills"),
+    [
+        (
+            {
+                "proc/self/cgroup": SYSTEMD,
+                "sys/fs/cgroup/system.slice/meshd.service/memory.events": "oom 5\noom_kill 2",
+            },
+            2,
+        ),
+        (
+            {
+                "proc/self/cgroup": V1,
+                "sys/fs/cgroup/memory/system.slice/meshd.service/memory.oom_control": "oom_kill_disable 1\noom_kill 3",
+            },
+            3,
+        ),
+        ({}, 9),
+    ],
+)
+def test_oom_kills_are_those_of_the_own_cgroup_if_it_counts_them(tmp_path, files, kills):
+    assert device.oom_kills(a_machine(tmp_path, {"proc/vmstat": "oom_kill 9", **files})) == kills
