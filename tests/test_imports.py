@@ -140,7 +140,7 @@ OWN_RULES = {
 }
 # part -> the parts that it may import from, beside the common ones. "" is the version.
 COMMON = {"", "vocabulary", "errors", "user_text", "node_names", "fair_queue", "signals", "system", "status"}
-COMMON |= {"dtypes", "sizes", "staging", "background", "background_policy", "ticks"}
+COMMON |= {"dtypes", "sizes", "staging", "background", "background_policy", "ticks", "memory_ledger"}
 SEAMS = {"directory", "eventlog", "reconnect"}
 ALLOWED = {
     "links": {"identity"},

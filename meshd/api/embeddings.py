@@ -22,7 +22,7 @@ import trio
 
 from meshd.api.attachments.notes import ignored_headers
 from meshd.api.fields import Fields, checked_text, shown, token_ids
-from meshd.api.http.budget import Budget
+from meshd.api.http.budget import MemoryBudget
 from meshd.api.http.message import Headers, Request, Response, Writer, dump_json
 from meshd.api.parsing.body import EntryModel
 from meshd.api.parsing.parameters import unread
@@ -100,7 +100,7 @@ class EmbeddingRoutes:
     """The HTTP handlers for embeddings and reranking. All clients share one memory budget for the results."""
 
     def __init__(self) -> None:
-        self._memory = Budget(_MEMORY_BUDGET_BYTES, "memory for embeddings")
+        self._memory = MemoryBudget(_MEMORY_BUDGET_BYTES, "memory for embeddings")
 
     async def openai(
         self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, writer: Writer

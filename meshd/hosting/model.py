@@ -16,6 +16,7 @@ from meshd.config_parsers import model_name
 from meshd.errors import CallerError, LocalError, ModelNotFound, ModelRefused, UsageError
 from meshd.eventlog import EventLog
 from meshd.inference.engines import runtime_mb_of
+from meshd.memory_ledger import ledger
 from meshd.models.catalog import CatalogEntry, name_to_pull
 from meshd.models.dtypes import SAFETENSORS
 from meshd.models.hash_model import is_hash_model, parse_hash_model
@@ -27,6 +28,7 @@ from meshd.system.python import module_command
 from meshd.vocabulary import MB, LayerRange
 
 _PERMANENT_ERROR_CODES: Final = (ModelNotFound.code, ModelRefused.code, UsageError.code)
+_PULL_BYTES: Final = 96 * MB  # `meshd pull` takes about this much memory for a GGUF.
 
 
 def checked_name(typed: str, param: str = "model") -> str:
@@ -104,7 +106,8 @@ async def fetch(
     if for_answer:
         command.append("--for-answer")
     try:
-        done = await run_job(command, on_line=on_line)
+        async with ledger().reserve(f"pulling {name}", _PULL_BYTES):
+            done = await run_job(command, on_line=on_line)
     except OSError as error:  # The system has run out of memory or file descriptors.
         raise LocalError(f"meshd pull {name} cannot be started: {error.strerror or error}") from None
     if done.status == 0:

@@ -17,6 +17,7 @@ from meshd.api.attachments.pdf_reader import PdfRequest, PdfText
 from meshd.api.http.budget import OWNER
 from meshd.errors import CallerError, NotReady
 from meshd.fair_queue import FairQueue
+from meshd.memory_ledger import ledger
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import DEFAULT_SESSIONS, MB
@@ -27,6 +28,9 @@ READ_TIMEOUT_S: Final = 60.0
 _MAX_QUEUED_PDFS: Final = 2 * DEFAULT_SESSIONS
 _MAX_CACHE_BYTES: Final = 16 * MB
 _MAX_CACHED_FILES: Final = 256
+# The reader usually takes this much memory, and this many times the size of its input.
+_READER_BYTES: Final = 48 * MB
+_READER_COPIES: Final = 3
 
 _Outcome = tuple[int, bytes]  # The tuple holds the PDF reader's exit status and output.
 
@@ -83,7 +87,8 @@ async def _run_reader(body: bytes, limit_s: float) -> _Outcome:
     """Run the PDF reader subprocess, and return its exit status and output. Transient failures raise an error."""
     command = module_command(pdf_reader.__name__)
     try:
-        done = await run_job(command, stdin=body, limit_s=limit_s)
+        async with ledger().reserve("reading the PDF", _READER_BYTES + _READER_COPIES * len(body)):
+            done = await run_job(command, stdin=body, limit_s=limit_s)
     except trio.TooSlowError:
         raise CallerError(f"the PDF takes more than {limit_s:g} s to read: send fewer pages") from None
     except OSError as error:

@@ -2,7 +2,7 @@
 
 The rule is the dynamic threshold used in packet switches (Choudhury and Hahne, 1998): a tenant may hold only as much as
 it leaves free. One busy tenant gets half, so the next tenant still finds capacity. The room's owner is exempt and has a
-reserve. This module does no I/O.
+reserve.
 """
 
 from __future__ import annotations
@@ -13,9 +13,13 @@ from contextlib import contextmanager
 from typing import Final
 
 from meshd.errors import Busy
+from meshd.memory_ledger import ledger
+from meshd.vocabulary import MB
 
 OWNER: Final = ""  # This is the tenant name of the cluster's owner, who uses the cluster's own API key.
 _OWNER_RESERVE_DIVISOR: Final = 8  # One eighth of each budget is reserved for the owner.
+# The memory that a node always leaves free covers this much of a `MemoryBudget`.
+_UNCHECKED_BYTES: Final = 8 * MB
 
 
 class Budget:
@@ -53,6 +57,19 @@ class Budget:
             raise Busy(f"this client has used its share of the node's {self._what}; the rest is reserved for others")
         self.used += amount
         self._held[tenant] += amount
+
+
+class MemoryBudget(Budget):
+    """A budget of bytes that the daemon holds for requests. Beyond a few megabytes, the machine must also have them free."""
+
+    def take(self, tenant: str, amount: int) -> None:
+        super().take(tenant, amount)
+        if amount and self.used > _UNCHECKED_BYTES:
+            try:
+                ledger().take_buffer("the request", amount)
+            except Busy:
+                self.give_back(tenant, amount)
+                raise
 
 
 class Share:

@@ -21,7 +21,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from meshd.api.fields import ESCAPED_PUNCTUATION, Fields, parsed_bytes, read_json, well_formed
-from meshd.api.http.budget import Budget
+from meshd.api.http.budget import MemoryBudget
 from meshd.api.http.message import Request
 from meshd.errors import CallerError
 from meshd.vocabulary import MB
@@ -46,7 +46,7 @@ class Intake:
     """Limits how many request bodies a node parses and holds at a time."""
 
     def __init__(self) -> None:
-        self._parsed = Budget(PARSED_BUDGET_BYTES, "memory for requests")
+        self._parsed = MemoryBudget(PARSED_BUDGET_BYTES, "memory for requests")
         self._turn = trio.Lock()
         self._released_at = -math.inf
         # These per-tenant locks let only one request of each tenant queue for the shared lock.

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from meshd.api.http.budget import Budget
+from meshd.api.http.budget import Budget, MemoryBudget
 from meshd.api.http.bursts import BatchListener, StartPacer
 from meshd.api.http.connection import ERROR_WRITE_S, Application, Connection, HttpLimits
 from meshd.errors import LocalError
@@ -122,7 +122,7 @@ class HttpServer:
         self._tls = tls
         self._is_only_address = tls is not None and not any(endpoint.is_any for endpoint in self.endpoints)
         self._limits = limits or HttpLimits()
-        self._bodies = Budget(self._limits.all_bodies_bytes, "request bodies")
+        self._bodies = MemoryBudget(self._limits.all_bodies_bytes, "request bodies")
         # Requests from the cluster's owner do not count against this connection quota.
         self._slots = Budget(self._limits.connections, "connections")
         self._connections: set[Connection] = set()

@@ -18,7 +18,7 @@ from typing import Final, TypeVar
 import trio
 
 from meshd.chain.vision.cache import CachedImage, ImageCache
-from meshd.chain.vision.decoder import NEEDS_MEMORY
+from meshd.chain.vision.decoder import MAX_MEMORY_BYTES, NEEDS_MEMORY
 from meshd.chain.vision.messages import KEEPALIVE_INTERVAL_S, BadPicture, Look, PictureFile, Seen, Unknown, Working
 from meshd.directory import Directory, Roster
 from meshd.errors import (
@@ -41,7 +41,8 @@ from meshd.inference.served import ServedModel
 from meshd.inference.text import messages as wire
 from meshd.inference.text.child import ResourceLimitExceeded, TextChild
 from meshd.links.interface import Links, Message, Stream
-from meshd.models.sizes.projector import PROCESS_BYTES, image_cache_bytes
+from meshd.memory_ledger import ledger
+from meshd.models.sizes.projector import image_cache_bytes
 from meshd.models.storage.store import LocalModel
 from meshd.reconnect import GRACE_S, RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.system import device
@@ -60,6 +61,7 @@ _TRANSFER_TIMEOUT_S: Final = 60.0 + MAX_IMAGE_BYTES / (256 << 10)
 # Expired images are removed from the cache at this interval.
 _EXPIRY_INTERVAL_S: Final = 60.0
 _LOAD_STALL_S: Final = 60.0  # An image waits this long for a load of the first layer that makes no progress.
+_FIRST_DECODER_BYTES: Final = 64 * MB  # This decodes a screenshot.
 _FIRST_LAYER: Final = LayerRange(0, 1)
 
 _T = TypeVar("_T")
@@ -288,34 +290,30 @@ class VisionService:
     async def _decode(self, data: bytes) -> wire.Pixels:
         """Decode an image file in the decoder process.
 
-        No memory is reserved for the decoder, so it first tries with the node's unused memory. If that is not enough,
-        the encoder process is stopped to free more.
+        Only the decoder reads the image's size, so its reservation doubles until it suffices. A larger image also gets the
+        memory of the encoder process, which is stopped for that.
         """
-        idle_bytes = self._idle_bytes()
-        try:
-            return await self._decode_within(data, idle_bytes)
-        except CallerError as error:
-            if error.param != NEEDS_MEMORY:
-                raise
-        if "encoder" in self._children:
-            await self._children["encoder"].stop()
-        projector = self._local.projector
-        return await self._decode_within(data, idle_bytes + PROCESS_BYTES + (projector.size_bytes if projector else 0))
-
-    def _idle_bytes(self) -> int:
-        """Return the bytes of this node's KV budget that are unused now, capped at half of its free RAM."""
-        directory = self._roster.directory
-        member = directory.get(directory.self_id)
-        if member is None:
-            return 0
-        health = member.health
-        return max(0, min(health.kv_total_mb - health.kv_used_mb, health.ram_free_mb // 2)) * MB
+        size_bytes = _FIRST_DECODER_BYTES
+        while True:
+            try:
+                return await self._decode_within(data, size_bytes)
+            except CallerError as error:
+                if error.param != NEEDS_MEMORY:
+                    raise
+                if 2 * size_bytes > ledger().obtainable_bytes and "encoder" in self._children:
+                    await self._children["encoder"].stop()
+                    await ledger().refresh()
+                most_bytes = int(min(MAX_MEMORY_BYTES, ledger().obtainable_bytes))
+                if size_bytes >= most_bytes:
+                    raise
+                size_bytes = min(2 * size_bytes, most_bytes)
 
     async def _decode_within(self, data: bytes, memory_bytes: int) -> wire.Pixels:
         try:
-            return await self._call(
-                "decoder", [], wire.DecodePicture(data, memory_bytes), wire.Pixels, DECODE_TIMEOUT_S
-            )
+            async with ledger().reserve("decoding the image", memory_bytes):
+                return await self._call(
+                    "decoder", [], wire.DecodePicture(data, memory_bytes), wire.Pixels, DECODE_TIMEOUT_S
+                )
         except ResourceLimitExceeded as cost:
             raise CallerError(f"the image takes {cost} to unpack") from None
 

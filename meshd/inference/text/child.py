@@ -5,12 +5,13 @@ starts a new one, so a request that hangs or crashes the child affects no other 
 does not count towards the timeout.
 
 Calls raise `ResourceLimitExceeded` for such a request, EngineFailed if no child can be started, Busy if too many calls
-are queued, or the error that the child reports.
+are queued or no memory comes, or the error that the child reports.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from typing import Final, TypeVar
 
 import trio
@@ -18,6 +19,7 @@ import trio
 from meshd.errors import BadFrame, Busy, CallerError, ContextLengthExceeded, EngineFailed, GrammarFailed, ModelRefused
 from meshd.inference.text import messages as wire
 from meshd.links.codec import unpack_untrusted
+from meshd.memory_ledger import MemoryNeed, ledger
 from meshd.system.process import Child
 
 _START_TIMEOUT_S: Final = 60.0
@@ -62,11 +64,15 @@ class TextChild:
         """The child's process id, or None if it is not running."""
         return None if self._child is None or self._child.gone.is_set() else self._child.pid
 
-    async def call(self, request: bytes, shape: type[_T], limit_s: float) -> _T:
-        """Send an encoded request and return its response. Time spent queued does not count towards the limit."""
+    async def call(self, request: bytes, shape: type[_T], limit_s: float, need: MemoryNeed | None = None) -> _T:
+        """Send an encoded request and return its response. Time spent queued does not count towards the limit.
+
+        ``need`` is the memory that the request takes, unless the model's capacity covers that.
+        """
         if self._lock.statistics().tasks_waiting >= _MAX_WAITING:
             raise Busy("too many texts wait for the tokenizer")
-        async with self._lock:
+        reserving = ledger().reserve(need.what, need.size_bytes) if need and need.size_bytes else nullcontext()
+        async with self._lock, reserving:
             with trio.CancelScope(shield=True):
                 answer = await self._answer(request, limit_s)
         return _expect(answer, shape)

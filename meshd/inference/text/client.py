@@ -26,6 +26,8 @@ from meshd.inference.text.child import ResourceLimitExceeded, TextChild
 from meshd.inference.text.grammar import CallGrammar, Grammar
 from meshd.inference.text.piece_table import PackedTokens, PieceTable
 from meshd.inference.text.text import TemplateFacts
+from meshd.memory_ledger import MemoryNeed
+from meshd.vocabulary import MB
 
 # Rendering and tokenizing a prompt may take this long, plus an allowance for the prompt's size.
 TEMPLATE_TIMEOUT_S: Final = 5.0
@@ -41,6 +43,11 @@ _LONG_BYTES: Final = 1 << 20
 _LONG_TOKENS: Final = _LONG_BYTES // 8
 # Up to this many token ids are detokenized on the event loop, in a few milliseconds. Longer lists use a thread.
 _INLINE_IDS: Final = 8192
+# The grammar compiler takes about this much memory.
+_COMPILER_BYTES: Final = 32 * MB
+# The worker for long texts takes about this much memory, and this many times the size of its text.
+_LONG_TEXT_BYTES: Final = 64 * MB
+_TEXT_COPIES: Final = 16
 # These are the modules that the tokenizer process and the grammar compiler process run.
 _WORKER: Final = "meshd.inference.text.worker"
 _COMPILER: Final = "meshd.inference.text.worker.compiler"
@@ -75,7 +82,8 @@ class GrammarCompiler:
 
     async def _compile(self, request: bytes, param: str) -> bytes:
         try:
-            return (await self._child.call(request, wire.RawBytes, GRAMMAR_TIMEOUT_S)).data
+            need = MemoryNeed(f"compiling {param}", _COMPILER_BYTES * (self._child.pid is None))
+            return (await self._child.call(request, wire.RawBytes, GRAMMAR_TIMEOUT_S, need)).data
         except ResourceLimitExceeded as cost:
             raise GrammarFailed(f"{param} is too complex: compiling it takes {cost}", param=param) from None
 
@@ -216,8 +224,9 @@ class TextEngine:
         data = _packed(request)
         long = len(data) > _LONG_BYTES and (request.limit is None or request.limit > _LONG_TOKENS)
         child = self._long_texts if long else self._prompts
+        need = MemoryNeed(f"tokenizing {param}", _LONG_TEXT_BYTES + _TEXT_COPIES * len(data)) if long else None
         try:
-            return (await child.call(data, wire.Encoded, TEMPLATE_TIMEOUT_S + len(data) / _BYTES_PER_S)).ids
+            return (await child.call(data, wire.Encoded, TEMPLATE_TIMEOUT_S + len(data) / _BYTES_PER_S, need)).ids
         except ResourceLimitExceeded as cost:
             part = "chat template" if isinstance(request, wire.Chat) else "tokenizer"
             raise CallerError(f"the model's {part} did not finish: {param} took {cost}", param=param) from None

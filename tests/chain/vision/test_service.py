@@ -15,6 +15,7 @@ from meshd.errors import Busy, CallerError, EngineFailed, ModelRefused, StageUna
 from meshd.inference.images import PictureLayout, PictureSpan
 from meshd.inference.served import ServedModel
 from meshd.inference.text import messages as wire
+from meshd.memory_ledger import LEDGER, MemoryLedger
 from meshd.models.storage.store import LocalModel
 from meshd.vocabulary import MB, Health, LayerRange, Loading
 from tests.api.rig import SPEC, member
@@ -162,8 +163,10 @@ def test_the_owners_picture_waits_for_one_of_a_guests_flood():
     run(test)
 
 
-def test_the_decoder_gets_the_idle_memory_and_then_the_encoders():
+def test_the_decoder_gets_more_memory_until_the_machine_has_none_left():
     async def test():
+        LEDGER.set(MemoryLedger())
+        LEDGER.get().measured(300 * MB)
         async with two_encoders() as room:
             given = []
 
@@ -175,6 +178,6 @@ def test_the_decoder_gets_the_idle_memory_and_then_the_encoders():
                 node._call = too_large
             with pytest.raises(CallerError, match="too large"):
                 await room.entry.describe("tenant", b"whale")
-            assert given == [70, 70 + 192]
+            assert given == [64, 128, 256, 300]
 
     run(test)

@@ -1,0 +1,136 @@
+"""The node's ledger of the memory that helper processes, buffers and loads take beside the engines' KV caches.
+
+Whatever is about to allocate reserves first. A reservation that does not fit makes the engines evict cached chats
+(`hosting/memory_watch.py`), waits for that memory, and is refused with Busy if it does not come. The ledger is a
+context variable, because all tasks of a node allocate from it. Outside a node, every reservation is granted. Sizes are in
+bytes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Final
+
+import trio
+
+from meshd.errors import Busy
+from meshd.vocabulary import MB
+
+# A reservation waits this long for memory. By then a lasting shortage has lowered the node's capacity.
+WAIT_S: Final = 90.0
+# Memory is kept free this long for a refused buffer, so that the client's retry succeeds.
+_RETRY_WINDOW_S: Final = 10.0
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class MemoryNeed:
+    """The memory that ``what`` needs. Error messages use ``what`` as their subject."""
+
+    what: str
+    size_bytes: int
+
+
+class MemoryLedger:
+    """Grants reservations from the memory that was free at the last `measured`.
+
+    ``wanted`` is set whenever a reservation needs a new measurement.
+    """
+
+    def __init__(self) -> None:
+        self.granted: list[MemoryNeed] = []
+        self.waiting: list[MemoryNeed] = []
+        self.wanted = trio.Event()
+        self._free_bytes = math.inf
+        self._evictable_bytes = 0
+        self._helper_bytes = 0
+        self._buffer_bytes = 0  # Buffers have taken this much since the last measurement.
+        self._refused = -math.inf, 0  # This is the time and the size of the last refused buffer.
+        self._measured = trio.Event()
+
+    def measured(self, free_bytes: float, *, evictable_bytes: int = 0, helper_bytes: int = 0) -> None:
+        """Record the memory that may be taken, that evictions would add, and that the helper processes already use."""
+        self._free_bytes = free_bytes
+        self._evictable_bytes = evictable_bytes
+        self._helper_bytes = helper_bytes
+        self._buffer_bytes = 0
+        self.wanted = trio.Event()
+        self._measured.set()
+        self._measured = trio.Event()
+
+    @property
+    def owed_bytes(self) -> int:
+        """The granted memory that the last measurement does not show as used yet."""
+        return max(0, sum(each.size_bytes for each in self.granted) - self._helper_bytes) + self._buffer_bytes
+
+    @property
+    def wanted_bytes(self) -> int:
+        """The memory that cached chats should give up for the reservations that did not fit."""
+        refused_at, refused_bytes = self._refused
+        is_recent = trio.current_time() < refused_at + _RETRY_WINDOW_S
+        return sum(each.size_bytes for each in self.waiting) + refused_bytes * is_recent
+
+    @property
+    def obtainable_bytes(self) -> float:
+        """The most that a reservation could get without waiting for a request or a program to end."""
+        return self._free_bytes + self._evictable_bytes - self.owed_bytes
+
+    def fits(self, reservation: MemoryNeed) -> bool:
+        return reservation.size_bytes <= self._free_bytes - self.owed_bytes
+
+    @asynccontextmanager
+    async def reserve(self, what: str, size_bytes: int) -> AsyncIterator[None]:
+        """Wait for memory, and keep it reserved for the duration of the block. Raises Busy."""
+        reservation = MemoryNeed(what, size_bytes)
+        await self.wait_for(reservation)
+        self.granted.append(reservation)
+        self.wanted.set()
+        try:
+            yield
+        finally:
+            self.granted.remove(reservation)
+
+    async def wait_for(self, reservation: MemoryNeed) -> None:
+        """Wait until the memory is free, without holding it. Raises Busy."""
+        self.waiting.append(reservation)
+        try:
+            with trio.fail_after(WAIT_S):
+                while not self.fits(reservation):
+                    self.wanted.set()
+                    await self._measured.wait()
+        except trio.TooSlowError:
+            raise self._refusal(reservation) from None
+        finally:
+            self.waiting.remove(reservation)
+
+    async def refresh(self) -> None:
+        """Wait for a new measurement, if anything measures."""
+        if math.isfinite(self._free_bytes):
+            self.wanted.set()
+            await self._measured.wait()
+
+    def take_buffer(self, what: str, size_bytes: int) -> None:
+        """Account for memory that this process allocates at once, and so cannot wait for. Raises Busy."""
+        self.wanted.set()
+        if not self.fits(reservation := MemoryNeed(what, size_bytes)):
+            self._refused = trio.current_time(), size_bytes
+            raise self._refusal(reservation)
+        self._buffer_bytes += size_bytes
+
+    def _refusal(self, reservation: MemoryNeed) -> Busy:
+        free_mb = max(0.0, self._free_bytes - self.owed_bytes) / MB
+        return Busy(
+            f"this device is out of memory: {reservation.what} needs {math.ceil(reservation.size_bytes / MB)} MB, and"
+            f" {free_mb:.0f} MB can be spared; close other programs there, or try again later"
+        )
+
+
+LEDGER: Final[ContextVar[MemoryLedger]] = ContextVar("ledger")
+
+
+def ledger() -> MemoryLedger:
+    """Return the running node's ledger, or else one without a limit."""
+    return LEDGER.get(None) or MemoryLedger()
