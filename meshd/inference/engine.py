@@ -25,6 +25,7 @@ from meshd.inference.prefix import Prefix, prompt_prefix
 from meshd.inference.schedule import Answers, Schedule
 from meshd.links.codec import Amount, Count, Finite, Packed, Position, Size, TokenId
 from meshd.models.sizes.offload import DeviceShare
+from meshd.planning.live_memory import Ceiling
 from meshd.planning.spare_memory import KvGrant
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 
@@ -442,6 +443,7 @@ class EngineInfo:
     # A session's recurrent state takes this many bytes, and must be replicated in addition to the per-token KV.
     snapshot_bytes: int = 0
     sheddable_bytes: int = 0  # The engine can free this much of its weights, by streaming them from disk.
+    workspace_bytes: int = 0  # The engine's largest forward pass takes this much RAM, beside the weights and the KV.
     copied_bytes: int = 0  # Weights take this much of the engine's KV budget.
     pairs: bool = False  # If set, the engine implements `Pairing` (tensor parallelism).
     pools: bool = False  # If set, the engine holds an embedding model and implements `pooling.Pooling`.
@@ -494,6 +496,10 @@ class EngineHealth:
     kv_kept_bytes: Size = 0
     wants_memory: bool = False  # A spare sets this from the call that wakes it until it sleeps again.
     shed_bytes: Size = 0  # This much of the weights has left memory to make space for KV.
+    forced_shed_bytes: Size = 0  # The machine's lack of memory accounts for this much of `shed_bytes`.
+    # These are the engine's `live_memory.EngineUse`. The first is negative if it has shed more than its KV takes.
+    resident_bytes: int = 0
+    evictable_bytes: Size = 0
     spill_bytes: Size = 0  # Replicated KV caches take this much disk space.
     spill_warning: str = ""  # This explains why they could not be kept on disk recently, or is empty.
     tokens_per_s: Amount = 0.0
@@ -587,6 +593,10 @@ class Engine(Protocol):
         The caches are cached prompts, replicated KV and weights read from disk. Initially they have the whole KV budget.
         ``then`` is called once the engine has released the memory, or has stopped.
         """
+        ...
+
+    def set_ceiling(self, ceiling: Ceiling) -> None:
+        """Keep the engine within what the machine has free, however large its budget is. This never blocks or fails."""
         ...
 
     def on_wants_memory(self, callback: Callable[[], None]) -> None:

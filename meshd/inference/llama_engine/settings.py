@@ -9,7 +9,7 @@ from pathlib import Path
 from meshd.inference.engine import PoolResize
 from meshd.inference.llama_engine.ggml import CpuBackend
 from meshd.inference.llama_engine.gpu.budget import GpuBudget
-from meshd.inference.llama_engine.kernels.native import Kernels
+from meshd.inference.llama_engine.kernels.native import Kernels, Scratch
 from meshd.inference.llama_engine.kv.value_types import KvType
 from meshd.inference.llama_engine.weights.from_disk.shedding import WeightShedder
 from meshd.inference.llama_engine.weights.from_disk.streamer import WeightStreamer
@@ -33,6 +33,7 @@ class SegmentSettings:
     disk: WeightStreamer | None
     shedder: WeightShedder | None  # If this is set, packed weights may be shed.
     kernels: Kernels | None  # If this is None, llama.cpp's kernels are used instead of meshd's.
+    attention_scratch: Scratch  # The segments share this memory for attention scores.
     on_fallback: Callable[[str], None]  # This receives the name of each operator that ``kernels`` leave to llama.cpp.
     # This many threads repack the weights. They work independently, so one busy core does not stall the others.
     packing_threads: int

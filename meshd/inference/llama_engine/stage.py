@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import platform
 import sys
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -43,8 +43,9 @@ from meshd.inference.llama_engine.gpu.budget import GpuBudget
 from meshd.inference.llama_engine.graph.decode_matmuls import DecodeMatmuls
 from meshd.inference.llama_engine.graph.matmul import MAX_DECODE_ROWS, Matrix
 from meshd.inference.llama_engine.graph.passes import Pass
+from meshd.inference.llama_engine.kernels.attention_division import untiled_bytes_per_cell
 from meshd.inference.llama_engine.kernels.coverage import EXTENDED_SUITES
-from meshd.inference.llama_engine.kernels.native import KNOWN_FINGERPRINTS, Kernels, Suite
+from meshd.inference.llama_engine.kernels.native import KNOWN_FINGERPRINTS, Kernels, Scratch, Suite
 from meshd.inference.llama_engine.kv.cell_pool import PASS_ROWS
 from meshd.inference.llama_engine.kv.copier import LlamaCopier
 from meshd.inference.llama_engine.kv.states import LlamaState
@@ -69,13 +70,12 @@ from meshd.models.gguf.assistant import takes_assistant
 from meshd.models.sizes.kv_budget import kv_bytes_after_states
 from meshd.models.sizes.offload import GpuLimit
 from meshd.planning.spare_memory import RESERVED_ROWS, WORKING_ROWS
+from meshd.planning.workspace import MAX_INDEXER_PAIRS, PassShape, Workspace, plan_workspace
+from meshd.system import device
 from meshd.vocabulary import MB, LayerRange
 
 # On the CPU, prefill uses batches of this many tokens for MoE models and for weights streamed from disk.
 _BULK_PREFILL_ROWS: Final = 256
-# With sparse attention on the CPU, a prefill batch shrinks towards one block so that its tokens times the cached tokens
-# stay below this number. Indexer scores and masks take about ten bytes for each such pair.
-_MAX_PREFILL_PAIRS: Final = 1 << 24
 DECODE_BATCH_SIZES: Final = (MAX_DECODE_ROWS, 7, 3, 1)
 """The candidate decode batch sizes, of which the first batch-invariant one is used.
 
@@ -152,8 +152,7 @@ class LlamaStage:
         self.before_growth: Callable[[], None] = lambda: None
         self.before_pass: Callable[[], None] = lambda: None
         self.after_resize: Callable[[PoolResize], None] = lambda _resize: None
-        rules = architecture_of(facts.values)
-        self._embedding = TokenTable(stored, facts, rules, disk) if layers.start == 0 else None
+        self._embedding = TokenTable(stored, facts, architecture_of(facts.values), disk) if layers.start == 0 else None
 
         start()
         kv_type = KV_F32 if precise else kv_type
@@ -178,6 +177,7 @@ class LlamaStage:
         self.pairs = self.mode.own_graphs and not precise and disk is None
         self.log_bytes = plan.row_bytes
 
+        self.workspace = self._plan_workspace(stored.config, context, max(packing_threads, threads), kv_bytes)
         self.gpus = GpuBudget(gpus, read_manifest(folder).spec, layers, context) if gpus else None
         self.drafter = self._new_drafter(folder, facts.values, threads) if draft_head else None
         if self.drafter and self.gpus:
@@ -204,6 +204,7 @@ class LlamaStage:
             may_page=plan.may_page and supports(Feature.PAGED_CACHE),
             window=plan.window,
             kernels=kernels,
+            attention_scratch=Scratch(self.workspace.attention_bytes),
             on_fallback=self._on_fallback,
             packing_threads=max(packing_threads, threads),
             disk=disk,
@@ -224,6 +225,21 @@ class LlamaStage:
         if self.limits_batches and plan.single_rows:
             self.answer_rows = 1
         self._products = DecodeMatmuls(self._matrices, self._backend, exact=self.limits_batches)
+
+    def _plan_workspace(self, config: Mapping[str, Any], context: int, threads: int, kv_bytes: int) -> Workspace:
+        plan = self.plan
+        threads = max(threads, device.cores(efficient=True))  # The kernels plan for this many.
+        head_width = int(config.get("head_dim") or 0)
+        shape = PassShape(
+            row_bytes=plan.row_bytes,
+            tokens=min(plan.cells_in(kv_bytes, plan.cost), context or sys.maxsize),
+            best_rows=_BULK_PREFILL_ROWS if plan.expert_types or self.disk else PASS_ROWS,
+            block_rows=PASS_ROWS,
+            threads=threads,
+            score_bytes=untiled_bytes_per_cell(head_width, threads) if self.kernels else 0,
+            has_indexer=plan.has_indexer,
+        )
+        return plan_workspace(shape, kv_bytes)
 
     def _new_shedder(self, folder: Path, threads: int) -> WeightShedder | None:
         if self.kernels and self.disk is None and self.mode.own_graphs and supports(Feature.STREAMING):
@@ -274,7 +290,7 @@ class LlamaStage:
         """
         if self.gpus:
             return self.gpus.bulk_rows
-        return _BULK_PREFILL_ROWS if self.batch_invariant and (self.plan.expert_types or self.disk) else 0
+        return self.workspace.rows if self.batch_invariant and (self.plan.expert_types or self.disk) else 0
 
     @property
     def limits_batches(self) -> bool:
@@ -335,6 +351,12 @@ class LlamaStage:
     @property
     def shed_bytes(self) -> int:
         return self._shedder.shed_bytes if self._shedder else 0
+
+    @property
+    def extra_weights_bytes(self) -> int:
+        if self.disk is not None:
+            return self.disk.cache.cached_bytes
+        return -self._shedder.saved_bytes if self._shedder else 0
 
     def shed_weights(self, size_bytes: int) -> None:
         if self._shedder and (size_bytes > 0 or self.shed_bytes) and self.batch_invariant:
@@ -508,7 +530,7 @@ class LlamaStage:
         cells = start if self.plan.own_caches else self._segments.pools()[0].used
         if self.gpus:
             return self.gpus.batch_rows(max(start, cells))
-        blocks = max(1, _MAX_PREFILL_PAIRS // (max(cells, 1) * PASS_ROWS))
+        blocks = max(1, MAX_INDEXER_PAIRS // (max(cells, 1) * PASS_ROWS))
         return min(blocks * PASS_ROWS, self.bulk_rows)
 
     def _bulk_passes(self, item: Item) -> Generator[list[Item], None, Item]:

@@ -52,7 +52,14 @@ def _weights(piece: GgufSlice, blocks: SegmentBlocks, settings: SegmentSettings)
 
 def _weights_in_memory(piece: GgufSlice, settings: SegmentSettings) -> SegmentWeights:
     if settings.kernels:
-        return PackedWeights(piece, settings.kernels, settings.packing_threads, settings.on_fallback, settings.shedder)
+        return PackedWeights(
+            piece,
+            settings.kernels,
+            settings.packing_threads,
+            settings.on_fallback,
+            settings.shedder,
+            attention_scratch=settings.attention_scratch,
+        )
     model = Model(piece, repacked=settings.repacked, threads=settings.threads)
     if settings.precise and settings.backend:
         return Float32Weights(model, settings.backend, settings.threads)

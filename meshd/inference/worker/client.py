@@ -54,6 +54,7 @@ from meshd.links.interface import Message
 from meshd.models.dtypes import WIRE_BYTES
 from meshd.models.sizes.kv_budget import kv_bytes_for
 from meshd.models.sizes.offload import GpuLimit, single_device_placement
+from meshd.planning.live_memory import Ceiling
 from meshd.planning.spare_memory import KvGrant
 from meshd.system import device
 from meshd.system.process import Child
@@ -305,6 +306,10 @@ class WorkerClient(ABC):
         except MeshdError:  # The worker has exited, which has released its memory.
             then()
 
+    def set_ceiling(self, ceiling: Ceiling) -> None:
+        if not self._info.pools:  # An embedding model has neither caches nor sessions.
+            self._notify(messages.SetCeiling(ceiling))
+
     def on_wants_memory(self, callback: Callable[[], None]) -> None:
         self._link.on_wants_memory = callback
 
@@ -519,6 +524,7 @@ def _info(
         snapshot_bytes=loaded.snapshot_bytes,
         layout=loaded.layout,
         sheddable_bytes=loaded.sheddable_bytes,
+        workspace_bytes=loaded.workspace_bytes,
         copied_bytes=min(loaded.private_bytes, config.private_budget_bytes or 0),
         pairs=loaded.pairs,
         pools=loaded.pools,

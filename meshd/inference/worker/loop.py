@@ -68,6 +68,7 @@ _REPORTED_RESIZES = 16
 _MAX_STATELESS = 16
 # A stateless call may have at most this many tokens, if the model's context length is unknown.
 _MAX_STATELESS_ROWS = 8192
+_ADJUSTMENTS = (messages.ResizeKv.KIND, messages.LimitCaches.KIND, messages.SetCeiling.KIND, messages.StandBy.KIND)
 
 
 class Answers(Protocol):
@@ -355,6 +356,10 @@ class Loop:
         vitals.kv_held = held_bytes
         vitals.kv_kept = self._ledger.kept_bytes
         vitals.shed = self._pool.shed_bytes if self._pool else 0
+        vitals.forced_shed = min(vitals.shed, self._ledger.forced_shed_bytes)
+        weights_bytes = self._pool.extra_weights_bytes if self._pool else 0
+        vitals.resident = held_bytes - self._sessions.unfilled_bytes + weights_bytes
+        vitals.evictable = self._ledger.evictable_bytes + max(0, weights_bytes)
         if self._copies and (file := self._copies.file):
             vitals.spilled = file.size_bytes
             vitals.spill_warning = file.warning
@@ -390,7 +395,7 @@ class Loop:
                     self._open(call)
                 case messages.DropSession.KIND:
                     self._drop(call)
-                case messages.ResizeKv.KIND | messages.LimitCaches.KIND | messages.StandBy.KIND:
+                case kind if kind in _ADJUSTMENTS:
                     self._answers.reply(call.number, self._adjust(call.message))
                 case messages.ReadBoundary.KIND:
                     self._boundary(call)
@@ -536,12 +541,19 @@ class Loop:
         self._answers.reply(call.number)
 
     def _adjust(self, message: Message) -> Message | None:
-        """Apply a `ResizeKv`, `LimitCaches` or `StandBy` call, and return its reply if it has one."""
+        """Apply one of the `_ADJUSTMENTS`, and return its reply if it has one."""
         match message.kind:
             case messages.ResizeKv.KIND:
                 return messages.Positions(self.resize(messages.ResizeKv.read_untrusted(message).kv_bytes)).message()
             case messages.LimitCaches.KIND:
                 self._limit_caches(messages.LimitCaches.read_untrusted(message))
+                self._report(0)
+                self._vitals.publish()
+            case messages.SetCeiling.KIND:
+                self._ledger.ceiling = messages.SetCeiling.read_untrusted(message).ceiling
+                self._ledger.settle()
+                if self._copies is not None:
+                    self._copies.release_memory(self._sessions.unfilled_bytes)
                 self._report(0)
                 self._vitals.publish()
             case _:

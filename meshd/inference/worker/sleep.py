@@ -256,7 +256,7 @@ class Sleeper:
                     self.kept.file.release_memory(QUEUE_BYTES, _DISK_WAIT_S)
             case messages.StandBy.KIND if messages.StandBy.read_untrusted(message).standing:
                 pass
-            case messages.DropSession.KIND:
+            case messages.DropSession.KIND | messages.SetCeiling.KIND:
                 pass
             case kind if kind in _NEEDS_A_SESSION:
                 raise NeedRows(0)

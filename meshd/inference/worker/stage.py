@@ -221,8 +221,18 @@ class PooledStage(Protocol):
         """
 
     @property
+    def sheddable_bytes(self) -> int:
+        """The most that `shed_weights` can free."""
+        ...
+
+    @property
     def shed_bytes(self) -> int:
         """The bytes of the weights that are not in memory now, because of `shed_weights`."""
+        ...
+
+    @property
+    def extra_weights_bytes(self) -> int:
+        """The memory for cached weights from disk or, as a negative number, the memory that `shed_weights` saves."""
         ...
 
     def shed_weights(self, size_bytes: int) -> None:

@@ -72,6 +72,8 @@ class Pool:
     fixed_bytes = 0
     checkpoint_bytes = 0
     checkpoint_places = None
+    sheddable_bytes = 0
+    shed_bytes = 0
 
     def __init__(self, *, cells):
         self.cells = cells
@@ -82,6 +84,10 @@ class Pool:
 
     def limit_caches(self, spare_bytes, _memory_bytes):
         self.spare_bytes = spare_bytes
+
+    @property
+    def extra_weights_bytes(self):
+        return -self.shed_bytes
 
     def shed_weights(self, size_bytes):
         self.shed_bytes = max(0, size_bytes)

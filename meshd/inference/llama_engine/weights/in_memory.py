@@ -11,7 +11,7 @@ from meshd.inference.llama_engine.graph.matmul import Matrix, matrix_of
 from meshd.inference.llama_engine.graph.passes import Pass
 from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.kernels.coverage import FallbackWatch, KernelCoverage, coverage_of
-from meshd.inference.llama_engine.kernels.native import Kernels
+from meshd.inference.llama_engine.kernels.native import Kernels, Scratch
 from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
 from meshd.inference.llama_engine.library import Context, Model
 from meshd.inference.llama_engine.weights.from_disk.shedding import PackedTensor, WeightShedder
@@ -62,13 +62,15 @@ class PackedWeights(LibraryWeights):
         threads: int,
         on_fallback: Callable[[str], None],
         shedder: WeightShedder | None = None,
+        *,
+        attention_scratch: Scratch | None = None,
     ) -> None:
         super().__init__(Model(piece, threads=threads, packed_elsewhere=True))
         self._piece = piece
         self._shedder = shedder
         self._sheddable: dict[PackedTensor, None] = {}
         self._on_fallback = on_fallback
-        self._pack = partial(SliceKernels, kernels, piece.parts, threads=threads)
+        self._pack = partial(SliceKernels, kernels, piece.parts, threads=threads, attention_scratch=attention_scratch)
         self._packed: SliceKernels | None = None  # This is None until a graph shows which tensors to pack.
 
     def finish_loading(self, context: Context, /) -> KernelCoverage:

@@ -246,6 +246,9 @@ class Vitals:
         self.kv_kept = 0
         self.wants_memory = False
         self.shed = 0
+        self.forced_shed = 0
+        self.resident = 0
+        self.evictable = 0
         self.spilled = 0
         self.spill_warning = ""
         self.tokens_per_s = 0.0
@@ -296,6 +299,9 @@ class Vitals:
             kv_kept_bytes=self.kv_kept,
             wants_memory=self.wants_memory,
             shed_bytes=self.shed,
+            forced_shed_bytes=self.forced_shed,
+            resident_bytes=self.resident,
+            evictable_bytes=self.evictable,
             spill_bytes=self.spilled,
             spill_warning=self.spill_warning,
             tokens_per_s=self.tokens_per_s,

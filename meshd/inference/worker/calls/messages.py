@@ -15,6 +15,7 @@ from meshd.inference.breakpoints import Marks
 from meshd.inference.engine import BePartner, Borrow, Computed, SessionName
 from meshd.links.codec import MAX_POSITION, Amount, Packed, Payload, Position, Size
 from meshd.models.sizes.offload import DeviceShare, GpuLimit
+from meshd.planning.live_memory import Ceiling
 from meshd.vocabulary import LayerRange
 
 _RowCount = Annotated[int, Meta(ge=1, le=MAX_POSITION)]
@@ -103,6 +104,7 @@ class Loaded(Packed, frozen=True):
     layout: str = ""  # This names the stage's KV replication format, and is empty if the stage cannot replicate.
     snapshot_bytes: int = 0  # One session's recurrent state takes this many bytes.
     sheddable_bytes: int = 0  # The stage can free this much of its weights, by streaming them from disk.
+    workspace_bytes: int = 0  # The stage's largest forward pass takes this much RAM.
     pairs: bool = False  # If set, the stage is a `PairingStage` and supports tensor parallelism.
     pools: bool = False  # If set, the worker has loaded an embedding model.
     version: str = ""  # The inference library (llama.cpp or torch) reports this version.
@@ -187,6 +189,14 @@ class LimitCaches(Packed, frozen=True):
     space_bytes: int | None
     spares_serve: bool = False
     sheds: bool = False
+
+
+class SetCeiling(Packed, frozen=True):
+    """Limits the worker to the memory that the machine has free (`Engine.set_ceiling`)."""
+
+    KIND = "set_ceiling"
+
+    ceiling: Ceiling
 
 
 class StandBy(Packed, frozen=True):

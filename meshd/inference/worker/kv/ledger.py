@@ -28,6 +28,7 @@ from meshd.errors import Busy
 from meshd.inference.misses import EvictionCause
 from meshd.inference.worker.stage import PooledStage
 from meshd.models.sizes.kv_budget import kv_bytes_after_states
+from meshd.planning.live_memory import Ceiling
 from meshd.vocabulary import LayerRange
 
 IDLE_S: Final = 10.0  # A session may be evicted after this long without a step.
@@ -96,7 +97,8 @@ class KvLedger:
     ``cache_limit`` limits the bytes of cached prompts, and None allows them all free memory. ``borrows`` is set for a
     spare, an engine that runs from disk and uses another engine's memory. ``limit_bytes`` is the memory that the engine
     may take (`Engine.limit_caches`), and may be negative. Sessions may exceed it, and so may live chats if
-    ``keeps_chats`` is set. If ``sheds`` is set, the stage frees weights to make up for that.
+    ``keeps_chats`` is set. If ``sheds`` is set, the stage frees weights to make up for that. ``ceiling`` is what the
+    machine has free (`Engine.set_ceiling`). Only running sessions may exceed it, and the stage then frees weights too.
     """
 
     def __init__(
@@ -111,6 +113,7 @@ class KvLedger:
         self.cache_limit = cache_limit
         self.borrows = borrows
         self.limit_bytes: int | None = None
+        self.ceiling: Ceiling | None = None
         self.sheds = False
         self.keeps_chats = not borrows
         self.now = 0.0
@@ -157,6 +160,40 @@ class KvLedger:
     @property
     def space_bytes(self) -> int:
         """The total bytes available to sessions, cached prompts and replicated KV caches."""
+        if self.ceiling is None:
+            return self._granted_bytes
+        # An engine that sheds weights for its chats sheds more of them, before it evicts those chats.
+        most_bytes = self.ceiling.cache_bytes + self._sheddable_bytes * self.sheds
+        return min(self._granted_bytes, max(most_bytes, self._sessions_bytes))
+
+    @property
+    def _sessions_bytes(self) -> int:
+        return self._memory_for(self.total(Use.SESSION) + self._unused_bytes * bool(self.total(Use.SESSION)))
+
+    @property
+    def _sheddable_bytes(self) -> int:
+        return self._stage.sheddable_bytes if self._stage else 0
+
+    @property
+    def evictable_bytes(self) -> int:
+        """The memory that would be freed if only the running sessions stayed."""
+        return max(0, self._charged_bytes - self._sessions_bytes)
+
+    @property
+    def forced_shed_bytes(self) -> int:
+        """The weights that the stage must shed for the `ceiling`, beyond those that it sheds for its limit."""
+        if self.ceiling is None:
+            return 0
+        most_bytes = self.ceiling.cache_bytes if self.sheds else self.ceiling.session_bytes
+        return max(0, self._charged_bytes - most_bytes - self._planned_shed_bytes)
+
+    @property
+    def _planned_shed_bytes(self) -> int:
+        return max(0, self._charged_bytes - (self.limit_bytes or 0)) if self.sheds else 0
+
+    @property
+    def _granted_bytes(self) -> int:
+        """The space that the engine has if the machine has enough memory."""
         if self.limit_bytes is None:
             return self.budget_bytes
         kept_bytes = 0
@@ -267,7 +304,7 @@ class KvLedger:
     def reserve_session(self, account: Account, size_bytes: int, since: float, *, failover: bool = False) -> bool:
         """Reserve a total of ``size_bytes`` for a session.
 
-        Return False, without evicting, if active sessions leave too little.
+        Return False, without evicting, if active sessions leave too little, or if a new one would exceed the ceiling.
 
         ``since`` is the time of the conversation's previous turn. ``failover`` marks a failover. Other sessions may be
         failing over too, so replicated KV is then evicted last.
@@ -275,13 +312,22 @@ class KvLedger:
         sessions = self._of(Use.SESSION)
         idle = [each for each in sessions if each.session != account.session and self.now >= each.used_at + IDLE_S]
         missing_bytes = self.total(Use.SESSION) + size_bytes - account.size_bytes - self.budget_bytes
-        if missing_bytes > sum(each.size_bytes for each in idle):
+        is_new = not (account.size_bytes or failover)
+        if missing_bytes > sum(each.size_bytes for each in idle) or (is_new and not self._is_below_ceiling(size_bytes)):
             return False
         self.book(account, size_bytes)
         victims = ((each, Loss.STATE) for each in idle)
         self._evict(lambda: self.total(Use.SESSION) - self.budget_bytes, victims, EvictionCause.SESSION)
         self.settle(EvictionCause.SESSION, since, failover=failover)
         return True
+
+    def _is_below_ceiling(self, size_bytes: int) -> bool:
+        """Return whether the machine has the memory for a new session. Weights are shed only for one that runs alone."""
+        if self.ceiling is None or self.borrows:
+            return True
+        running_bytes = self.total(Use.SESSION)
+        most_bytes = self.ceiling.session_bytes + self._sheddable_bytes * (self.sheds or not running_bytes)
+        return self._memory_for(running_bytes + size_bytes) <= most_bytes
 
     def fits_copy(self, more_bytes: int, account: Account) -> bool:
         """Return whether ``more_bytes`` of a replicated KV cache fit without any eviction.
@@ -332,7 +378,7 @@ class KvLedger:
         self._make_space(0, self._order(since=since, failover=failover), why)
         self._limit_stage(0)
         if self._stage:
-            self._stage.shed_weights(self._charged_bytes - (self.limit_bytes or 0) if self.sheds else 0)
+            self._stage.shed_weights(self._planned_shed_bytes + self.forced_shed_bytes)
 
     def _make_space(self, more_bytes: int, order: Iterator[tuple[Account, Loss]], why: EvictionCause) -> None:
         """Free ``more_bytes``, by shrinking the stage's pool if that stalls no session, and by evicting in ``order``."""

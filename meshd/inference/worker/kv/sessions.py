@@ -269,6 +269,8 @@ class Sessions(Generic[StateT]):
         charge = made.state.bytes_for(tokens)
         if not ledger.reserve_session(made.account, charge, since, failover=failover):
             free_bytes = max(0, ledger.budget_bytes - ledger.total(Use.SESSION))
+            if charge <= free_bytes:
+                raise Busy(f"no room: {tokens} tokens of {layers} take {charge >> 20} MB, which other programs use")
             raise Busy(
                 f"no room: {tokens} tokens of {layers} take {charge >> 20} MB,"
                 f" {free_bytes >> 20} of {ledger.budget_bytes >> 20} MB are free"

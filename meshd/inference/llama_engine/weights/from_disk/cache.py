@@ -188,6 +188,10 @@ class WeightCache:
         self._order: Sequence[Stripe] = ()
         self._taken = 0  # The current forward pass has consumed this many entries of `_order`.
 
+    @property
+    def cached_bytes(self) -> int:
+        return sum(len(shelf.kept) * buffer_bytes(stripe) for stripe, shelf in self._stripe_caches.items())
+
     def resize(self, space_bytes: int) -> None:
         """Set the cache's memory budget. This must not be called during a pass."""
         space_bytes = max(0, space_bytes - space_bytes % _SPACE_STEP_BYTES)

@@ -104,6 +104,12 @@ class WeightShedder:
     def shed_bytes(self) -> int:
         return self._sums[len(self._shed)]
 
+    @property
+    def saved_bytes(self) -> int:
+        """The memory that shedding saves, once the tensors that are being loaded again have arrived."""
+        count = self._reloading[0] if self._reloading else len(self._shed)
+        return max(0, self._sums[count] - SHEDDING_BUFFER_BYTES)
+
     def shed(self, size_bytes: int) -> None:
         """Make sure that ``size_bytes`` are free. Other tensors are loaded in the background, and used after a later call."""
         count = (
