@@ -14,6 +14,7 @@ from typing import Final
 import trio
 from msgspec import Struct
 
+from meshd.background import BackgroundScheduler
 from meshd.config import Config
 from meshd.directory import Roster
 from meshd.election.service import LastRange
@@ -43,10 +44,9 @@ from meshd.models.spread import messages
 from meshd.models.spread.messages import Acknowledged, KeeperRequest, SharePiece, ShareState, TurnState
 from meshd.models.spread.share import KeptShare
 from meshd.models.storage.store import ModelStore
+from meshd.models.trial_launcher import TrialJob, run_trial
 from meshd.reconnect import RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.system.job_lines import JobLine
-from meshd.system.jobs import run_job
-from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange, NodeId, stored_name
 
 # Requests to a storage node use this message type on peer links.
@@ -79,7 +79,7 @@ class _QspecRecordingJob:
 class KeeperService:
     """Stores this node's shard of a distributed download, and records the reference outputs (qspec) of its layers.
 
-    Recording jobs run in ``nursery``. ``capacity_mb`` is this device's memory for weights and KV cache. ``enlist`` adds
+    Recording jobs run in ``nursery``. ``capacity_mb`` returns this device's memory for weights and KV cache. ``enlist`` adds
     a name and digest to the model list. ``delete_downloads`` is called when a peer deletes a model, and decides which
     files to remove.
     """
@@ -91,7 +91,8 @@ class KeeperService:
         nursery: trio.Nursery,
         *,
         config: Config,
-        capacity_mb: int,
+        capacity_mb: Callable[[], int],
+        background: BackgroundScheduler,
         evictor: Evictor,
         enlist: Callable[[str, str], object],
         delete_downloads: Callable[[str], Awaitable[None]],
@@ -101,6 +102,7 @@ class KeeperService:
         self._nursery = nursery
         self._config = config
         self._capacity_mb = capacity_mb
+        self._background = background
         self._evictor = evictor
         self._enlist = enlist
         self._delete_downloads = delete_downloads
@@ -229,8 +231,8 @@ class KeeperService:
         """Return this node's capacity and site. GPU memory is included only while the node advertises a model."""
         me = self._roster.directory.me
         if me is None:
-            return self._capacity_mb, ""
-        return max(self._capacity_mb, me.advert.capability.capacity_mb), me.advert.site
+            return self._capacity_mb(), ""
+        return max(self._capacity_mb(), me.advert.capability.capacity_mb), me.advert.site
 
     def _lease(self, request: messages.ShareRequest, sender: NodeId) -> None:
         """Reserve a download for the device that is pulling it.
@@ -314,11 +316,9 @@ class KeeperService:
                 turn.progress = _HASH_PROGRESS_FRACTION + (1 - _HASH_PROGRESS_FRACTION) * line.percent / 100
 
         folder = await trio.to_thread.run_sync(share.check, turn.layers, checked)
-        command = module_command(
-            "meshd.inference.worker.record_qspec", folder, "--draft", folder / TEMPORARY_QSPEC_FILE
+        result = await run_trial(
+            TrialJob(folder, folder / TEMPORARY_QSPEC_FILE, turn.layers), self._background, recorded
         )
-        command += ["--layers", str(turn.layers.start), str(turn.layers.end)]
-        result = await run_job(command, on_line=recorded, says_on_stdout=True)
         if result.status == REFUSED:
             raise ModelRefused(f"the qspec was not recorded: {result.last_words}")
         if result.status:

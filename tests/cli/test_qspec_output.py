@@ -6,6 +6,7 @@ import pytest
 
 from meshd.cli.pulling import qspec
 from meshd.errors import LocalError
+from meshd.models import trial_launcher
 
 # The watchdog ends the script if it blocks on a full pipe.
 NOISY = r"""
@@ -17,6 +18,6 @@ os._exit(1)
 
 
 def test_more_warnings_than_a_pipe_holds_do_not_block_the_recording(tmp_path, monkeypatch):
-    monkeypatch.setattr(qspec, "module_command", lambda *_: [sys.executable, "-c", NOISY])
+    monkeypatch.setattr(trial_launcher, "module_command", lambda *_: [sys.executable, "-c", NOISY])
     with pytest.raises(LocalError, match="the cause"):
         qspec.record(tmp_path)

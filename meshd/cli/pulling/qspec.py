@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
-import subprocess
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Annotated
 
@@ -21,8 +18,7 @@ from meshd.models.formats.checkpoint import QSPEC_FILE
 from meshd.models.formats.qspec import REFUSED, QspecFile
 from meshd.models.hash_model import is_hash_model
 from meshd.models.storage import downloads
-from meshd.system.job_lines import JSON_LINES, JobLine
-from meshd.system.python import module_command
+from meshd.models.trial_launcher import TrialJob, TrialThread
 
 
 def qspec(
@@ -66,37 +62,25 @@ def record(
 
     A child process runs the model's engine. `progress` is reported in bytes of the model. An interrupted recording
     resumes from the temporary file `draft`. A failure raises LocalError, or ModelRefused if the model is at fault, with
-    the last line of the child's stderr.
+    the child's last line of output.
     """
     size = sum(file.stat().st_size for file in folder.glob("*.safetensors") if file.name != QSPEC_FILE)
-    command = module_command("meshd.inference.worker.record_qspec", folder)
-    if out is not None:
-        command += ["--out", str(out)]
-    elif draft is not None:  # The temporary file is on the store's disk, so that it can be renamed into place.
-        command += ["--draft", str(draft)]
-    environment = {**os.environ, JSON_LINES: "1"}
-    with (
-        ThreadPoolExecutor(1) as reader,
-        subprocess.Popen(  # noqa: S603 - meshd builds this command itself.
-            command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment, text=True, errors="replace"
-        ) as child,
-    ):
-        if child.stdout is None or child.stderr is None:
-            raise LocalError("the process that records the reference outputs (qspec) did not start")
-        errors = reader.submit(child.stderr.read)  # The child would block if this pipe filled up.
-        for line in map(JobLine.read, child.stdout):
+    trial = TrialThread(TrialJob(folder, draft, out=out), is_awaited=True)
+    try:
+        for line in trial.lines():
             if line.stage:
                 progress("qspec", line.percent * size // 100, size)
-        output = errors.result().strip().splitlines()
+        done = trial.result()
+    finally:
+        trial.stop()
     # There is nothing to resume after a success, or after a rejection that a retry would repeat.
-    if draft is not None and child.returncode in (0, REFUSED):
+    if draft is not None and done.status in (0, REFUSED):
         with contextlib.suppress(OSError):
             downloads.discard(draft.parent)
-    if child.returncode != 0:
-        kind = ModelRefused if child.returncode == REFUSED else LocalError
+    if done.status != 0:
+        kind = ModelRefused if done.status == REFUSED else LocalError
         raise kind(
-            "the model's reference outputs (qspec) were not recorded: "
-            f"{output[-1] if output else f'exit {child.returncode}'}"
+            f"the model's reference outputs (qspec) were not recorded: {done.last_words or f'exit {done.status}'}"
         )
     progress("qspec", size, size)
     return out if out is not None else folder / QSPEC_FILE

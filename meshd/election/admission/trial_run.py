@@ -16,7 +16,6 @@ from typing import Final
 
 import trio
 
-from meshd.background_policy import BackgroundJob, JobPace
 from meshd.errors import LocalError, MeshdError, ModelRefused, StoreFull
 from meshd.inference.engines import engine_of, missing_architecture
 from meshd.inference.llama_engine.location import chosen_folder
@@ -25,9 +24,9 @@ from meshd.models.formats.qspec import DISK_FULL, REFUSED
 from meshd.models.storage import trial_verdict
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.models.storage.store_thread import in_store_thread
+from meshd.models.trial_launcher import TrialJob, run_trial
 from meshd.system.job_lines import JobLine
-from meshd.system.jobs import JobResult, run_job
-from meshd.system.python import module_command
+from meshd.system.jobs import JobResult
 
 # Successive attempts to record the reference outputs are separated by these delays. The last value applies to all
 # further attempts.
@@ -187,9 +186,9 @@ class TrialRun:
         holding = contextlib.ExitStack()
         try:
             draft = await trio.to_thread.run_sync(holding.enter_context, self._store.qspec_draft(model.manifest.spec))
-            command = module_command("meshd.inference.worker.record_qspec", model.path, "--draft", draft)
-            while (done := await self._run_at_one_priority(command)) is None:
-                pass
+            done = await run_trial(
+                TrialJob(model.path, draft), self._served.background, self._on_line, self._is_awaited
+            )
             if not done.status or _blames_model(done):
                 await trio.to_thread.run_sync(self._store.finish_qspec_draft, model.manifest.spec)
         except OSError as error:  # For example, the system may be out of memory or file descriptors.
@@ -203,34 +202,6 @@ class TrialRun:
             raise ModelRefused(done.last_words)
         if done.status:
             raise LocalError(f"the trial run has ended with {done.status}: {done.last_words}")
-
-    async def _run_at_one_priority(self, command: list[str]) -> JobResult | None:
-        """Run the recorder at the current priority. If it must change or pause, terminate it and return None.
-
-        The process has to be restarted because only root can raise the priority of a running process.
-        """
-        background = self._served.background
-        done: JobResult | OSError | None = None
-
-        async def watch() -> None:
-            await background.until(lambda: background.policy.pace(turn) is not pace)
-            nursery.cancel_scope.cancel()
-
-        async with (
-            background.turn(BackgroundJob.TRIAL_RUN, is_awaited=self._is_awaited) as turn,
-            trio.open_nursery() as nursery,
-        ):
-            pace = background.policy.pace(turn)
-            flags = [] if pace is JobPace.NORMAL else ["--background"]
-            nursery.start_soon(watch)
-            try:
-                done = await run_job([*command, *flags], on_line=self._on_line, says_on_stdout=True)
-            except OSError as error:
-                done = error  # The error is raised outside the nursery, which would wrap it in an exception group.
-            nursery.cancel_scope.cancel()
-        if isinstance(done, OSError):
-            raise done
-        return done
 
     def _is_awaited(self) -> bool:
         """Return whether a node cannot serve without the result. This node can if it holds all layers."""

@@ -9,9 +9,7 @@ a failure here costs nothing but time. Calls block briefly, and must come from o
 from __future__ import annotations
 
 import shutil
-import subprocess
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -30,8 +28,8 @@ from meshd.models.gguf.architectures import Survey, pieces_of
 from meshd.models.storage.checksums import Sha256WithChecksum, save_checksums
 from meshd.models.storage.shard import METADATA_FILES
 from meshd.models.storage.store import ModelStore
+from meshd.models.trial_launcher import TrialJob, TrialThread
 from meshd.system.deletion import delete_own
-from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange, ModelSpec
 
 # The provisional manifest lists this hash for the tensors that have not arrived.
@@ -42,27 +40,18 @@ class _Recorder:
     """A child process that adds ``layers`` to the unfinished qspec in ``folder``."""
 
     def __init__(self, folder: Path, layers: LayerRange) -> None:
-        command = module_command("meshd.inference.worker.record_qspec", folder, "--background")
-        command += ["--draft", str(folder / TEMPORARY_QSPEC_FILE), "--layers", str(layers.start), str(layers.end)]
-        # The child needs its own session, whose priority it lowers. If the pull is killed, the broken pipe ends it.
-        self._child = subprocess.Popen(  # noqa: S603 - meshd builds this command itself.
-            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True
-        )
-        self._reader = ThreadPoolExecutor(1)
-        self._output = self._reader.submit(self._child.communicate)
+        self._thread = TrialThread(TrialJob(folder, folder / TEMPORARY_QSPEC_FILE, layers), is_awaited=False)
 
     def has_finished(self) -> bool:
-        """Return whether the layers are recorded. Raises LocalError if the process has failed."""
-        if not self._output.done():
+        """Return whether the layers are recorded. Raises LocalError or OSError if the process has failed."""
+        if not self._thread.has_ended:
             return False
-        if status := self._child.returncode:
-            _, errors = self._output.result()
-            raise LocalError(errors.decode(errors="replace").strip().rpartition("\n")[2] or f"exit {status}")
+        if (done := self._thread.result()).status:
+            raise LocalError(done.last_words or f"exit {done.status}")
         return True
 
     def stop(self) -> None:
-        self._child.kill()
-        self._reader.shutdown()
+        self._thread.stop()
 
 
 @dataclass(frozen=True, slots=True)

@@ -118,7 +118,7 @@ def test_where_nobody_has_one_it_is_recorded_here_once(stored: StoredModel, monk
         write_qspec(stored)
         return JobResult(0, b"", "")
 
-    monkeypatch.setattr("meshd.election.admission.trial_run.run_job", recorder)
+    monkeypatch.setattr("meshd.models.trial_launcher.run_job", recorder)
     node = Node(stored)
 
     async def scenario() -> None:
@@ -141,7 +141,7 @@ def test_a_model_that_fails_its_trial_run_is_not_tried_again(stored, monkeypatch
         await trio.lowlevel.checkpoint()
         return JobResult(REFUSED, b"", "the model's own result is not finite")
 
-    monkeypatch.setattr("meshd.election.admission.trial_run.run_job", recorder)
+    monkeypatch.setattr("meshd.models.trial_launcher.run_job", recorder)
     monkeypatch.setattr(EngineKind, "installed", True)
     node = Node(stored)
 
@@ -182,7 +182,7 @@ def test_a_recorder_that_crashes_is_retried_until_it_succeeds(stored, monkeypatc
         write_qspec(stored)
         return JobResult(0, b"", "")
 
-    monkeypatch.setattr("meshd.election.admission.trial_run.run_job", recorder)
+    monkeypatch.setattr("meshd.models.trial_launcher.run_job", recorder)
     monkeypatch.setattr(EngineKind, "installed", True)
     node = Node(stored)
 
@@ -205,7 +205,7 @@ def test_a_trial_run_steps_back_only_while_its_node_can_answer(stored, monkeypat
         in_background.append("--background" in command)
         await trio.sleep_forever()
 
-    monkeypatch.setattr("meshd.election.admission.trial_run.run_job", recorder)
+    monkeypatch.setattr("meshd.models.trial_launcher.run_job", recorder)
     monkeypatch.setattr(EngineKind, "installed", True)
     node = Node(stored)
 
@@ -236,7 +236,7 @@ def test_a_node_that_will_answer_alone_loads_before_its_trial_run(stored, monkey
         began_at.append(trio.current_time())
         await trio.sleep_forever()
 
-    monkeypatch.setattr("meshd.election.admission.trial_run.run_job", recorder)
+    monkeypatch.setattr("meshd.models.trial_launcher.run_job", recorder)
     monkeypatch.setattr(EngineKind, "installed", True)
     node = Node(stored)
 
@@ -288,7 +288,7 @@ def test_a_dated_qspec_is_used_until_it_can_be_replaced(stored, monkeypatch, sou
         write_qspec(stored)
         return JobResult(0, b"", "")
 
-    monkeypatch.setattr("meshd.election.admission.trial_run.run_job", recorder)
+    monkeypatch.setattr("meshd.models.trial_launcher.run_job", recorder)
     monkeypatch.setattr(EngineKind, "installed", source == "recording")
     monkeypatch.setattr(
         "meshd.election.admission.expectations.read_json", lambda _path: {"add_bos_token": adds_begin_token}

@@ -1,13 +1,17 @@
 """A large GGUF's trial run begins while its weights arrive, and the regular one resumes from there."""
 
+import os
 from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
+from meshd import system
+
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.inference.worker.record_qspec import record  # after the check for the extra
+from meshd.models import trial_launcher
 from meshd.models.download import early_trial
 from meshd.models.download.huggingface.hub import DamagedDownload
 from meshd.models.download.pull import PullHooks, PullOptions, pull
@@ -36,10 +40,12 @@ def slow_transfer(monkeypatch):
     class Awaited(early_trial._Recorder):
         def __init__(self, *arguments):
             super().__init__(*arguments)
-            until(self._output.done, "the recorder has ended")
+            until(lambda: self._thread.has_ended, "the recorder has ended")
 
     monkeypatch.setattr(early_trial, "_Recorder", Awaited)
-    monkeypatch.setattr(early_trial, "module_command", lambda module, folder, _flag: module_command(module, folder))
+    monkeypatch.setattr(
+        early_trial, "TrialThread", lambda trial, **_: trial_launcher.TrialThread(trial, is_awaited=True)
+    )
 
 
 def pulled(name, store, endpoint=None, **hooks):
@@ -69,7 +75,7 @@ def test_only_the_last_layer_remains_after_the_transfer(file, tmp_path, from_hub
 
 @pytest.mark.usefixtures("slow_transfer")
 def test_a_failing_recorder_is_reported_and_does_not_stop_the_pull(file, tmp_path, monkeypatch):
-    monkeypatch.setattr(early_trial, "module_command", lambda *_: module_command("no_such_recorder"))
+    monkeypatch.setattr(trial_launcher, "module_command", lambda *_: module_command("no_such_recorder"))
     store = ModelStore.under(tmp_path)
     warnings = []
     model = pulled(file, store, warn=warnings.append)
@@ -80,17 +86,19 @@ def test_a_failing_recorder_is_reported_and_does_not_stop_the_pull(file, tmp_pat
 
 def test_an_interrupted_pull_ends_its_recorder(file, tmp_path, monkeypatch):
     children = []
+    others = set(system.descendants(os.getpid()))
 
     class Watched(early_trial._Recorder):
         def has_finished(self):
-            children.append(self._child)
+            children.extend(until(lambda: set(system.descendants(os.getpid())) - others, "the recorder has started"))
             raise KeyboardInterrupt
 
     monkeypatch.setattr(early_trial, "_Recorder", Watched)
     store = ModelStore.under(tmp_path)
     with pytest.raises(KeyboardInterrupt):
         pulled(file, store)
-    assert children[0].returncode is not None
+    assert children
+    assert set(children).isdisjoint(system.descendants(os.getpid()))
     assert not list(store.root.glob("new-*"))
 
 

@@ -259,7 +259,7 @@ def simulated_imports() -> Iterator[None]:
         "meshd.cli.pulling.engine_advice.engine_advice": lambda *_: "",
         "meshd.cli.pulling.eviction.evict_for": lambda *_: None,
         "meshd.cli.shared.background.settings": lambda _: DEVICE.get().config,
-        "meshd.election.admission.trial_run.run_job": _run_recorder,
+        "meshd.models.trial_launcher.run_job": _run_recorder,
         "meshd.election.admission.self_check.VerifyingLoader._probe": _probe,
     }
     with contextlib.ExitStack() as stack:
