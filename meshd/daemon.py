@@ -53,6 +53,7 @@ from meshd.hosting.lifecycle.observer import Observer
 from meshd.hosting.lifecycle.residency import ResidencyService
 from meshd.hosting.lifecycle.service import HostingService
 from meshd.hosting.lifecycle.slot import Slot
+from meshd.hosting.memory_watch import MemoryWatch
 from meshd.hosting.replica.placement import cpu_placement
 from meshd.hosting.replica.replica import NodeMemory
 from meshd.hosting.room_list.left_out import LeftOut
@@ -71,6 +72,7 @@ from meshd.links.identity.block_list import BlockList
 from meshd.links.identity.mesh_key import KeyRing
 from meshd.links.identity.node_key import Identity
 from meshd.links.interface import Message, Stream
+from meshd.memory_ledger import LEDGER, MemoryLedger, ledger
 from meshd.models.eviction.service import Eviction, Evictor
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sharing.promises import ask_for_promises
@@ -177,6 +179,7 @@ def _run_with_restarts(argv: Sequence[str], first: NextRun, copy: LogCopy) -> Ne
 async def _run(folder: StateFolder, argv: Sequence[str], run: NextRun, copy: LogCopy) -> NextRun | None:
     """Run the daemon once. Return None after a stop signal."""
     config, former = run.config, run.former
+    LEDGER.set(MemoryLedger())
     with Notifier() as notifier, Watchdog(stopping=lambda: notifier.stopping):
         identity = node_key.begin_run(folder)
         ring = mesh_key.load(config.mesh_key_path) if config.mesh_key_path.exists() else None
@@ -259,7 +262,7 @@ class Daemon:
         self.route_share = RouteShareService(roster, self.network.links, self.planner, enabled=config.route_share)
         self._instruments = Instruments()
         log.subscribe(self._instruments.event)
-        self.yielding = YieldService(log, self._computing)
+        self.yielding: YieldService = YieldService(log, self._computing, lambda: self.memory_watch.evictable_bytes)
         memory = NodeMemory(config, wanted_back=lambda: OwnerNeed.MEMORY in self.yielding.needs)
         self.disk_cache = DiskCache(
             config.state / CACHE_FOLDER,
@@ -272,8 +275,8 @@ class Daemon:
         # These services manage the models. Each available model gets a `ModelHost` with its own services.
         self.room_list = ListService(*common, state=config.state, epoch=identity.epoch, ring=ring)
         left_out = LeftOut(roster, self.room_list)
-        # The CPU is measured only once for layer placement, before any model has taken memory.
         self.hosts = HostTable(roster, Observer(*common, config=config, planner=self.planner), cpu_placement(config))
+        self.memory_watch: MemoryWatch = MemoryWatch(log, memory, self.hosts, ledger())
         roster.verdict = self.hosts.verdict
         self.residency = ResidencyService(
             roster, config=config, hosts=self.hosts, memory=memory, others_join=left_out.more_will_join
@@ -324,6 +327,7 @@ class Daemon:
             disk=self.disk_cache,
             yielding=self.yielding,
             background=self.background,
+            memory=self.memory_watch,
         )
 
         # These services span the room: invites, the model list, upgrades, logs and remote commands.
@@ -365,7 +369,8 @@ class Daemon:
             self.network.links,
             nursery,
             config=config,
-            capacity_mb=self.hosts.processor.capacity_mb,
+            capacity_mb=lambda: self.hosts.processor.capacity_mb,
+            background=self.background,
             evictor=evictor,
             enlist=lambda name, digest: editor.add(name, ask=False, digest=digest),
             delete_downloads=self.hosting.delete_downloads,
@@ -397,10 +402,9 @@ class Daemon:
             PdfRoute(pdfs),
             self.https,
         )
-        routes = [route for provider in providers if provider for route in provider.routes()]
         self.app = App(
             self.node,
-            more_routes=routes,
+            more_routes=[route for provider in providers if provider for route in provider.routes()],
             on_demand=models,
             pdfs=pdfs,
             https=self.https,
@@ -509,6 +513,7 @@ class Daemon:
         self.network.rekeyed.subscribe(self._use_keys)
         await self._sweep()
         await self.network.start(nursery, self._passes_tokens)
+        nursery.start_soon(self.memory_watch.run)
         await nursery.start(self.hosts.observer.chain.run)
         nursery.start_soon(self._serve_streams)
         if self._sockets.inherited:

@@ -76,9 +76,9 @@ class ViewHistory:
         self.allowance_s = 0.0
 
     def see(self, view: RoomView, now: float) -> bool:
-        """Store the latest view of the room. Return whether a node has joined or left, or a peer has changed its layers."""
+        """Store the latest view of the room. Return whether its nodes, a peer's layers or this node's memory changed."""
         before = {key: advert.offer.layers for key, advert in self._adverts.items()}
-        was = self.mine is not None, self.shares
+        was = self._own_state
         self.mine = next((a for a in view.adverts if a.node_id == self._me), None)
         self._adverts = {
             a.node_id: a for a in view.adverts if a.node_id != self._me and a.may_hold(self._digest) and not a.draining
@@ -91,9 +91,11 @@ class ViewHistory:
             key: known if (known := self._load_since.get(key)) and known[0] == loading else (loading, now)
             for key, loading in loads.items()
         }
-        return was != (self.mine is not None, self.shares) or before != {
-            key: advert.offer.layers for key, advert in self._adverts.items()
-        }
+        return was != self._own_state or before != {key: advert.offer.layers for key, advert in self._adverts.items()}
+
+    @property
+    def _own_state(self) -> tuple[int | None, bool]:
+        return self.mine.capability.capacity_mb if self.mine else None, self.shares
 
     @property
     def present(self) -> frozenset[NodeId]:

@@ -16,7 +16,7 @@ from meshd.inference.images import Vision
 from meshd.inference.pooling import TokenInput
 from meshd.inference.text.text import Text
 from meshd.models.gguf.embedder import EmbedderSpec
-from meshd.status.documents import Finding, ReadingRow, ReadPrompt
+from meshd.status.documents import Finding, MemoryReport, ReadingRow, ReadPrompt
 from meshd.status.model import ModelState, ModelStatus, Reason
 from meshd.vocabulary import Health, ModelSpec, NodeId, Stride
 
@@ -62,6 +62,7 @@ class NodeFacts:
     partner: NodeId | None = None  # This is the other node of a tensor-parallel pair.
     yields: bool = False  # This is True if the node gives up work while other programs need the device (``--yield``).
     yield_reason: str = ""  # This explains why the node is currently yielding to other programs.
+    memory: Callable[[], MemoryReport] | None = field(default=None, compare=False)  # This says where the memory is.
     # This function takes the digest of a model on the room's model list, and returns the reason why each node does not
     # serve that model, keyed by node name. It returns None if the model is not listed.
     left_out: Callable[[str], Mapping[str, Reason] | None] = field(default=lambda _digest: None, compare=False)

@@ -37,6 +37,7 @@ from meshd.hosting.lifecycle.observer import HOST_COUNTERS, Observer
 from meshd.hosting.lifecycle.residency import ResidencyService
 from meshd.hosting.lifecycle.situation import SlotPhase
 from meshd.hosting.lifecycle.slot import Slot
+from meshd.hosting.memory_watch import MemoryWatch
 from meshd.hosting.prompts.board import PromptBoard
 from meshd.hosting.room_list import readiness
 from meshd.hosting.room_list.left_out import LeftOut
@@ -128,6 +129,7 @@ class ThisNode:
         disk: DiskCache,
         yielding: YieldService,
         background: BackgroundScheduler,
+        memory: MemoryWatch,
     ) -> None:
         self._roster, self._config, self._network, self._planner = roster, config, network, planner
         self._hosts, self.residency, self._supply, self._disk = hosts, residency, engines, disk
@@ -138,6 +140,7 @@ class ThisNode:
         self.draining = Draining(config.drain_battery)
         self._yielding = yielding
         self._background = background
+        self._memory = memory
         self._sampler = HealthSampler(network.gossip.set_health)
         yielding.changed.subscribe(self._on_yield)
         self.stopped = trio.Event()
@@ -264,6 +267,7 @@ class ThisNode:
                     for each in hosts
                     for node, why in self._left_out.without_kv_type(each.digest).items()
                 ),
+                *self._memory.warnings,
                 *self._kv_types.warnings,
                 *self._supply.warnings,
                 *self._disk.warnings,
@@ -285,6 +289,7 @@ class ThisNode:
             partner=host.pairing.partner if host else None,
             yields=bool(self._config.yield_),
             yield_reason=self._yielding.reason,
+            memory=self._memory.report,
             left_out=self._left_out.reasons,
             without_architecture=self._left_out.without_architecture,
         )

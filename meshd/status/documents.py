@@ -214,6 +214,21 @@ class OpenPort(Struct, frozen=True):
     last_reached: datetime | UnsetType | None = UNSET
 
 
+class MemoryReport(Struct, frozen=True, kw_only=True):
+    """Where a node's memory is. ``waiting`` names what is waiting for memory."""
+
+    processes_mb: dict[str, int] = {}
+    mapped_mb: int = 0
+    sessions_mb: int = 0
+    caches_mb: int = 0
+    shed_mb: int = 0
+    workspace_mb: int = 0
+    reserved_mb: int = 0
+    waiting: list[str] = []
+    withheld_mb: int = 0
+    oom_kills: int = 0
+
+
 class StatusDocument(HealthReport, frozen=True, kw_only=True):
     """The response of ``GET /status``, in which a node reports on itself.
 
@@ -252,6 +267,7 @@ class StatusDocument(HealthReport, frozen=True, kw_only=True):
     partner: str | None = None
     yields: bool = field(default=False, name="yield")
     yield_reason: str = ""
+    memory: MemoryReport | UnsetType = UNSET
     warnings: list[str] = []
     damage: list[Reason] = []
     open_ports: list[OpenPort] | UnsetType = UNSET

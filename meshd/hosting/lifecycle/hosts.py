@@ -136,6 +136,11 @@ class HostTable:
             if self.unloaded:
                 self.changed.emit()
 
+    def note_ram(self, ram_bytes: int) -> None:
+        """Advertise the capacity that follows from ``ram_bytes`` while the node has no model."""
+        self.processor = self.processor.with_ram(ram_bytes)
+        self.changed.emit()
+
     def note_store_change(self) -> None:
         self.store_changed.emit()
         for host in self._hosts():

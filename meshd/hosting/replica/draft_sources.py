@@ -43,6 +43,7 @@ from meshd.inference.engines import ENGINES, engine_of
 from meshd.inference.served import ServedModel
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.links.interface import Links, Message, Stream
+from meshd.memory_ledger import ledger
 from meshd.models.catalog import draft_model_of, helps_on_shared_cpu
 from meshd.models.hash_draft import parse_hash_draft
 from meshd.models.hash_model import HashModel, is_hash_model
@@ -338,6 +339,8 @@ class DraftService:
         takes = f"it takes {size_bytes // MB} MB"
         if more_bytes > self._memory.left_bytes:
             raise DoesNotFit(f"{takes}, and the layers leave less of this node's --capacity-mb")
+        if more_bytes > ledger().obtainable_bytes:
+            raise DoesNotFit(f"{takes}, and other programs need that memory")
         if not self._memory.can_lend(more_bytes):
             raise DoesNotFit(f"{takes}, which a long conversation of the last hour needs to survive a node failure")
 

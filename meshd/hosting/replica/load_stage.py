@@ -39,6 +39,7 @@ from meshd.inference.engines import engine_of, why_not_from_disk
 from meshd.inference.model_kv import ModelKv
 from meshd.inference.worker.calls.messages import no_draft_head
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
+from meshd.memory_ledger import MemoryNeed, ledger
 from meshd.models.catalog import head_repository
 from meshd.models.files import disk_errors
 from meshd.models.formats.manifest import SidecarRecord, read_manifest
@@ -48,7 +49,7 @@ from meshd.models.hash_model import HashModel
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sizes.kv_budget import kv_type_of
 from meshd.models.storage.store import LocalModel
-from meshd.vocabulary import MB, LayerRange, Loading, stored_name
+from meshd.vocabulary import LOAD_WAITING, MB, LayerRange, Loading, stored_name
 
 # --- weights ----------------------------------------------------------------------------------------------------------
 # Weights come from the local disk, then from peers, then from the model's source (unless ``--offline`` is set).
@@ -344,6 +345,8 @@ class StageLoader:
     ) -> WorkerEngine:
         if (folder := self._local.folder) is None:
             raise ModelRefused(f"{self._local.spec.name} has no folder in the store")
+        if not options.disk_bytes_per_s:
+            await self._await_memory(layers, progress)
         try:
             return await WorkerEngine.spawn(
                 self._nursery,
@@ -361,6 +364,16 @@ class StageLoader:
             if options.gpus and not isinstance(error, WeightsDamaged):
                 raise EngineFailed(error.message) from None
             raise
+
+    async def _await_memory(self, layers: LayerRange, progress: Callable[[str, float], None]) -> None:
+        """Wait until the weights fit into the RAM that is free now, if the capacity is only a measurement. Raises Busy."""
+        if self._placement.offer is None or self._placement.gpus:
+            return
+        spec = self._local.spec
+        weights = MemoryNeed(f"loading layers {layers} of {spec.name}", spec.weight_bytes(layers))
+        if not ledger().fits(weights):
+            progress(LOAD_WAITING, 0.0)
+            await ledger().wait_for(weights)
 
     async def _draft_head(self, layers: LayerRange, progress: Callable[[float], None]) -> tuple[int, tuple[str, ...]]:
         """Fetch the model's MTP draft head if the stage with ``layers`` would use it.

@@ -64,7 +64,7 @@ class Placement:
     - ``capacity_mb`` covers weights and KV cache, and includes the ``gpus``.
     - ``device`` is the device type advertised to peers.
     - ``warning`` explains why a GPU was skipped, if one was.
-    - ``offer`` is the available memory from which an automatic capacity was derived.
+    - ``offer`` is the available memory from which an automatic capacity was derived, beside ``runtime_mb``.
     - ``mb_per_s`` maps each benchmarked device's name to its bandwidth for reading weights.
     - ``cores`` is the fastest thread count, or 0 if it was not measured.
     - ``is_undivided`` is true for torch and embedding models on a GPU, whose batch sizes are fixed.
@@ -75,6 +75,7 @@ class Placement:
     gpus: tuple[GpuLimit, ...] = ()
     warning: str = ""
     offer: MemoryOffer | None = field(default=None, compare=False)
+    runtime_mb: int = field(default=0, compare=False)
     mb_per_s: Mapping[str, int] = field(default_factory=dict, compare=False)
     cores: int = field(default=0, compare=False)
     is_undivided: bool = field(default=False, compare=False)
@@ -88,6 +89,15 @@ class Placement:
             if gpu.name in self.mb_per_s
         )
         return Capability(self.device, self.capacity_mb, gpus=gpus, ram_mb_per_s=self.mb_per_s.get(PROCESSOR, 0))
+
+    def with_ram(self, ram_bytes: int | None) -> Placement:
+        """Return the placement for a machine that now offers this much RAM. Only an automatic capacity changes."""
+        if self.offer is None or ram_bytes is None:
+            return self
+        before_mb, now_mb = (measured_capacity_mb(each / MB, self.runtime_mb) for each in (self.offer.ram, ram_bytes))
+        return replace(
+            self, capacity_mb=self.capacity_mb + now_mb - before_mb, offer=replace(self.offer, ram=ram_bytes)
+        )
 
     @property
     def gpu(self) -> str:
@@ -108,14 +118,15 @@ def cpu_placement(config: Config, engine: str = "") -> Placement:
     # Processes that were started early to speed up loading count as runtime overhead, so their memory is added back
     # here.
     offer = memory_offer(HEAD_START.held_bytes)
-    return Placement(measured_capacity_mb(offer.ram / MB, runtime_mb), offer=offer)
+    return Placement(measured_capacity_mb(offer.ram / MB, runtime_mb), offer=offer, runtime_mb=runtime_mb)
 
 
 def _beside_runtime(cpu: Placement, served: LocalModel) -> Placement:
     """Return the CPU placement with its automatic capacity recomputed for this model's runtime overhead."""
     if cpu.offer is None or served.folder is None:
         return cpu
-    return replace(cpu, capacity_mb=measured_capacity_mb(cpu.offer.ram / MB, runtime_mb_of(served.spec)))
+    runtime_mb = runtime_mb_of(served.spec)
+    return replace(cpu, capacity_mb=measured_capacity_mb(cpu.offer.ram / MB, runtime_mb), runtime_mb=runtime_mb)
 
 
 def _own_mb(gpu: device.Gpu, cpu: Placement) -> int:
@@ -154,7 +165,7 @@ def offloaded(config: Config, processor: Placement, gpus: Sequence[device.Gpu]) 
     capacity_mb = processor.capacity_mb
     if config.capacity_mb is None:
         capacity_mb += sum(min(gpu_limit_mb(config, gpu, processor), _own_mb(gpu, processor)) for gpu in gpus)
-    return Placement(capacity_mb, gpus[0].backend, limits)
+    return Placement(capacity_mb, gpus[0].backend, limits, offer=processor.offer, runtime_mb=processor.runtime_mb)
 
 
 def undivided(config: Config, processor: Placement, gpu: device.Gpu, needed_mb: int = 0) -> Placement | None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -28,10 +28,12 @@ from meshd.hosting.replica.disk_budget import DiskBudget
 from meshd.hosting.replica.last_range import read_last_range, write_last_range
 from meshd.hosting.replica.load_stage import LoadingLog
 from meshd.hosting.replica.placement import Placement
+from meshd.inference.engine import Engine
 from meshd.inference.model_kv import ModelKv
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import EngineSupervisor, HandOver, Loader
 from meshd.links.interface import Links
+from meshd.memory_ledger import WAIT_S
 from meshd.models.sizes.kv_budget import tokens_held
 from meshd.models.storage.store import LocalModel
 from meshd.planning.away import stands_aside
@@ -39,8 +41,9 @@ from meshd.planning.footprint import Sizes
 from meshd.planning.layout import EMPTY, Layout
 from meshd.planning.node_memory import GpuLedger, MemoryGrants, ModelUse, budget_bytes, divide_memory
 from meshd.planning.settings import ElectionSettings
+from meshd.planning.workspace import FREE_WORKSPACE_BYTES
 from meshd.ticks import tick
-from meshd.vocabulary import LOAD_WAITING, Capability, LayerRange, SessionId
+from meshd.vocabulary import LOAD_WAITING, MB, Capability, LayerRange, SessionId
 
 # A load waits at most this long for other models' engines to shrink their KV caches. A hung engine allocates no more
 # memory, and must not block the load.
@@ -56,10 +59,14 @@ _LOG: Final = logging.getLogger(__name__)
 class NodeMemory:
     """Divides this node's memory among the replicas of its models. Models on different devices share the smallest capacity.
 
-    ``wanted_back`` says whether the owner's programs need the memory.
+    ``wanted_back`` says whether the owner's programs need the memory. Once the machine's memory has changed,
+    automatic capacities derive from ``ram_bytes``. ``remeasure`` brings that up to date.
     """
 
     def __init__(self, config: Config, wanted_back: Callable[[], bool] = bool) -> None:
+        self.ram_bytes: int | None = None
+        self.remeasure: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        self._short_since = math.inf  # Since this time, the machine has had less memory than the KV budgets.
         self.wanted_back = wanted_back
         self.settings = ElectionSettings.of(config)
         self._replicas: list[Replica] = []
@@ -101,10 +108,13 @@ class NodeMemory:
     def reclaim(self, replica: Replica, kv_bytes: int) -> bool:
         """Reserve ``kv_bytes`` of KV cache memory for a conversation, so that draft models cannot use it.
 
-        Returns whether the KV cache is about to grow, because a draft model has just been unloaded or now has to be.
+        Returns whether the KV cache may be about to grow, because a draft model has just been unloaded or now has to be,
+        or because other programs have only recently taken its memory.
         """
         now = trio.current_time()
         self._claims[replica, kv_bytes] = now + KV_RESERVATION_S
+        if self._short_since <= now < self._short_since + WAIT_S:
+            return True
         return now < self._returned_at + _MEMORY_RETURN_DELAY_S or (self._lent_bytes > 0 and not self.can_lend(0))
 
     def can_lend(self, more_bytes: int) -> bool:
@@ -113,6 +123,47 @@ class NodeMemory:
         self._claims = {claim: until for claim, until in self._claims.items() if now < until}
         shares = self._shares(more_bytes)
         return all(kv_bytes <= shares[replica] for replica, kv_bytes in self._claims if replica in shares)
+
+    @property
+    def engines(self) -> list[Engine]:
+        """The engines of all models, except the spares that sleep."""
+        return [engine for replica in self._replicas for engine in replica.awake_engines]
+
+    @property
+    def has_layers(self) -> bool:
+        """Whether any model has layers here, is about to, or has only just lost them."""
+        return any(replica.state is not ReplicaState.EMPTY or replica.interrupted for replica in self._replicas)
+
+    @property
+    def is_overcommitted(self) -> bool:
+        """Whether an automatic capacity has fallen so far that it no longer holds even the loaded weights."""
+        holders = [each for each in self._replicas if each.in_memory and each.placement.offer]
+        weights_bytes = sum(each.footprint.spec.weight_bytes(each.in_memory[0]) for each in holders)
+        return weights_bytes > self._capacity_mb * MB
+
+    def can_lose(self, size_bytes: int) -> bool:
+        """Return whether the capacity may fall by ``size_bytes`` now, because every running response could still finish.
+
+        It never falls while a GPU has layers, since not every system shows the RAM that a driver takes for them.
+        """
+        return not any(
+            each.placement.gpus or each.outgrowing(max(1, each.kv.total_bytes - size_bytes))
+            for each in self._replicas
+            if each.in_memory
+        )
+
+    def measure_with(self, remeasure: Callable[[], Awaitable[None]]) -> None:
+        self.remeasure = remeasure
+
+    def set_ram(self, ram_bytes: int) -> None:
+        self.ram_bytes = ram_bytes
+        for replica in self._replicas:
+            replica.follow_ram()
+        self.divide()
+
+    def note_shortage(self, *, is_short: bool) -> None:
+        """Record whether the machine has less memory than the engines' KV budgets."""
+        self._short_since = min(self._short_since, trio.current_time()) if is_short else math.inf
 
     @property
     def left_bytes(self) -> int:
@@ -157,6 +208,10 @@ class NodeMemory:
     def _grants(self, more_bytes: int = 0) -> MemoryGrants:
         """Return how the node's memory would be divided if draft models borrowed ``more_bytes`` more."""
         models = [ModelUse(replica.footprint, replica.in_memory) for replica in self._replicas]
+        workspace_bytes = sum(
+            each.workspace_bytes for each in self._replicas if each.in_memory and each.placement.offer
+        )
+        more_bytes += max(0, workspace_bytes - FREE_WORKSPACE_BYTES)
         return divide_memory(self._capacity_mb, self.settings, models, self._lent_bytes + more_bytes)
 
     async def next_kv_bytes(self, replica: Replica, on_wait: Callable[[], None]) -> int:
@@ -208,7 +263,8 @@ class NodeMemory:
         Among the automatically sized placements, only that of the model with the smallest worker process counts,
         because the overhead of larger workers is charged to the memory budget.
         """
-        automatic = [each for each in self._replicas if each.placement.offer and each.footprint.worker_bytes]
+        on_cpu = (each for each in self._replicas if not each.placement.gpus)
+        automatic = [each for each in on_cpu if each.placement.offer and each.footprint.worker_bytes]
         heavier = sorted(automatic, key=lambda each: each.footprint.worker_bytes)[1:]
         return min((each.placement.capacity_mb for each in self._replicas if each not in heavier), default=0)
 
@@ -242,7 +298,8 @@ class Replica:
         self._longer_than = longer_than
         self._roster, self._log, self._links = roster, log, links
         self._config, self._local, self._served, self._memory, self._busy = config, local, served, memory, busy
-        self.footprint, self.placement = footprint_of(local), placement
+        self.footprint = footprint_of(local)
+        self.placement = placement.with_ram(memory.ram_bytes)
         # This maps each GPU to the MB that the most recently started engine occupies on it.
         self.gpu_mb: Mapping[str, int] = {}
         self.election: ElectionService | None = None  # `run` sets `election` and `supervisor`.
@@ -298,6 +355,16 @@ class Replica:
         return self._elector.in_memory if self._elector else []
 
     @property
+    def awake_engines(self) -> list[Engine]:
+        """The in-memory engine, and the spares that serve."""
+        engines = ((each, each.info, each.health()) for each in self._served.engines)
+        return [each for each, info, health in engines if not info.from_disk or info.needed or health.wants_memory]
+
+    @property
+    def workspace_bytes(self) -> int:
+        return self._served.engine.info.workspace_bytes if self._served.engine else 0
+
+    @property
     def occupied_bytes(self) -> int:
         return ModelUse(self.footprint, self.in_memory).occupied_bytes
 
@@ -345,7 +412,12 @@ class Replica:
 
     def move(self, placement: Placement) -> None:
         """Set the devices that the next engine will use."""
-        self.placement = placement
+        self.placement = placement.with_ram(self._memory.ram_bytes)
+
+    def follow_ram(self) -> None:
+        """Take the node's new capacity, and advertise it."""
+        self.move(self.placement)
+        self._served.changed.emit()
 
     def granted(self, placement: Placement, layers: LayerRange) -> Placement:
         """Reserve GPU memory for the next engine, and return ``placement`` limited to what other models leave free."""
@@ -453,7 +525,7 @@ class Replica:
             self._layout,
             self._memory.vacant_bytes(self),
             self._busy(),
-            self._memory.wanted_back(),
+            self._memory.wanted_back() or (self._memory.is_overcommitted and self._config.layers is None),
             self._disk.confined_to,
             aside=is_unneeded and not has_whole_model,
             standalone=is_unneeded and has_whole_model,

@@ -90,7 +90,7 @@ class ServingService:
         self._busy = busy
         self._longer_than = longer_than
         self.served = served
-        self.placement = processor  # The placement is the CPU until `run` has chosen the devices.
+        self._placement = processor  # The placement is the CPU until `run` has chosen the devices.
         self.integrity = IntegrityService(
             log, served, fetcher=fetcher, offline=config.offline, forget_qspec=admission.forget_qspec
         )
@@ -103,6 +103,11 @@ class ServingService:
         self._engines_changed = Wakeup()
         self.unknown_architecture = ""  # If this device's llama.cpp lacks the model's architecture, this says so.
         self._order_tokenizer, self._tokenizer_orders = trio.open_memory_channel[bool](0)
+
+    @property
+    def placement(self) -> Placement:
+        """The devices that compute this model, with the capacity that they have now."""
+        return self.replica.placement if self.replica else self._placement.with_ram(self._memory.ram_bytes)
 
     @property
     def reason(self) -> Reason:
@@ -200,10 +205,11 @@ class ServingService:
         """Serve the model until cancelled. Raises DoesNotFit for a pinned range, and UsageError for a missing GPU."""
         async with trio.open_nursery() as nursery:
             served = self._local
+            await self._memory.remeasure()
             # At this point `self.placement` is still the CPU-only placement, which `place` takes as its baseline.
             placing = partial(place, self._config, served, self.placement)
             await self._check_architecture()
-            self.placement = await placing()
+            self._placement = await placing()
             await self._disk.measure()
             with suppress(MeshdError):  # The next load reports any store failure.
                 self.served.take_stored(self._spare_store.offered(await self._spare_store.measure()))
@@ -302,7 +308,8 @@ class ServingService:
 
         def loader_for(placement: Placement) -> Loader:
             async def load(layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
-                return await stage_loader(replica.granted(placement, layers))(layers, generation, progress)
+                granted = replica.granted(placement.with_ram(self._memory.ram_bytes), layers)
+                return await stage_loader(granted)(layers, generation, progress)
 
             return self._admission.proving(load)
 
@@ -331,7 +338,6 @@ class ServingService:
         await replica.run(partial(self._load, weights, load), hand_over, self._epoch, load.lost)
 
     def _move(self, replica: Replica, placement: Placement) -> None:
-        self.placement = placement
         replica.move(placement)
         self.served.changed.emit()
 

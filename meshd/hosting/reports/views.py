@@ -429,6 +429,7 @@ def status_document(models: Sequence[HostedModel], in_flight: int) -> StatusDocu
         partner=facts.partner and directory.label(facts.partner),
         yields=facts.yields,
         yield_reason=facts.yield_reason,
+        memory=facts.memory() if facts.memory else UNSET,
         warnings=list(facts.warnings),
         damage=list(facts.damage),
         open_ports=[open_port(directory.label(each.node_id), each.advert) for each in gateways] or UNSET,

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
 import trio
@@ -52,10 +53,11 @@ class YieldService:
     """Monitors other programs' resource use and system sleep.
 
     ``changed`` is emitted when `needs` or ``sleeping`` changes. ``computing`` returns whether any request is using this
-    node.
+    node. ``evictable_bytes`` returns the size of the node's caches, which count as free because it returns them on demand.
     """
 
-    def __init__(self, log: EventLog, computing: Callable[[], bool]) -> None:
+    def __init__(self, log: EventLog, computing: Callable[[], bool], evictable_bytes: Callable[[], int] = int) -> None:
+        self._evictable_bytes = evictable_bytes
         self._log, self._computing = log, computing
         self.changed: Signal[[]] = Signal()
         self.needs: tuple[OwnerNeed, ...] = ()
@@ -87,6 +89,8 @@ class YieldService:
             usage = None
             try:
                 usage = await trio.to_thread.run_sync(meter.sample, now)
+                cached = min(self._evictable_bytes(), usage.own_bytes)
+                usage = replace(usage, free_bytes=usage.free_bytes + cached, own_bytes=usage.own_bytes - cached)
                 policy.see(usage, now)
             except OSError as error:  # For example, file descriptors may have run out.
                 _log.info("the use of this device cannot be read: %s", error)

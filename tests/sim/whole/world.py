@@ -23,6 +23,8 @@ from unittest import mock
 import trio
 from trio._core import _run as scheduler
 
+from meshd.system.device import Memory
+from meshd.system.process_tree import ProcessTree
 from meshd.vocabulary import Health
 from tests.fakes import threads
 from tests.fakes.scheduling import seeded_scheduler
@@ -162,6 +164,10 @@ def _no_mount_point(_path: object) -> None:
     return None
 
 
+def _memory() -> Memory:
+    return Memory(8000 << 20, 16000 << 20)
+
+
 def _health() -> Health:
     return Health(ram_free_mb=4000, ram_total_mb=8000, load1=0.1)
 
@@ -199,6 +205,8 @@ def sealed(
             mock.patch.object(trio, "open_tcp_stream", connect),
             mock.patch.object(trio.lowlevel, "wait_readable", readable),
             mock.patch("meshd.node.health.sample", _health),
+            mock.patch("meshd.system.device.memory", _memory),
+            mock.patch("meshd.system.process_tree.measure", ProcessTree),
             mock.patch("meshd.node.disk_watch.store_free_mb", _free_mb),
             mock.patch("meshd.models.storage.store_folder.vacant_mount_point", _no_mount_point),
             mock.patch("meshd.gossip.addresses.interfaces", list),

@@ -1,0 +1,237 @@
+"""A node with the real ledger, watch and engine loop, on a simulated machine."""
+
+import contextlib
+from collections import Counter
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+import trio
+
+from meshd.api.attachments import pdf_service
+from meshd.api.http.budget import MemoryBudget
+from meshd.background import BackgroundScheduler
+from meshd.config import Config
+from meshd.errors import Busy
+from meshd.hosting import memory_watch, model
+from meshd.hosting.memory_watch import MemoryWatch
+from meshd.hosting.replica.placement import Placement
+from meshd.hosting.replica.replica import NodeMemory
+from meshd.inference.engine import EngineHealth
+from meshd.memory_ledger import LEDGER, WAIT_S, MemoryLedger, ledger
+from meshd.models import trial_launcher
+from meshd.planning.live_memory import FALL_AFTER_S, FLOOR_BYTES, KILL_RECOVERY_S
+from meshd.system.device import Memory
+from meshd.system.jobs import JobResult
+from meshd.system.memory_offer import MemoryOffer
+from meshd.system.process_tree import ProcessKind, ProcessTree
+from meshd.vocabulary import MB
+from tests.chain.replication.rooms import virtual
+from tests.fakes.services import FakeLog
+from tests.inference.worker.nodes import BUDGET, Node
+
+pytestmark = pytest.mark.usefixtures("inline_threads")
+
+TOTAL = 8000 * MB
+WEIGHTS = 3000 * MB
+KV = 4700 * MB
+# A token takes one byte in the ledger of a `Node`, which stands for this many on the machine.
+SCALE = KV // BUDGET
+
+
+class Engine:
+    """An engine with the real KV ledger, which applies a ceiling at once."""
+
+    info = SimpleNamespace(sheddable_bytes=0, workspace_bytes=0)
+
+    def __init__(self):
+        self.node = Node()
+
+    def health(self):
+        kv = self.node.ledger
+        return EngineHealth(
+            kv_total_bytes=KV, resident_bytes=SCALE * kv.held_bytes, evictable_bytes=SCALE * kv.evictable_bytes
+        )
+
+    def set_ceiling(self, ceiling):
+        self.node.ledger.ceiling = type(ceiling)(ceiling.cache_bytes // SCALE, ceiling.session_bytes // SCALE)
+        self.node.ledger.settle()
+
+
+class Machine:
+    def __init__(self, monkeypatch):
+        self.others_bytes = 0
+        self.children = frozenset({1})
+        self.oom_kills = 0
+        self.engine = Engine()
+        self.memory = NodeMemory(Config())
+        self.hosts = Mock(processor=Placement(TOTAL // MB, offer=MemoryOffer(TOTAL, TOTAL)))
+        monkeypatch.setattr(NodeMemory, "engines", [self.engine])
+        monkeypatch.setattr(NodeMemory, "has_layers", True)
+        monkeypatch.setattr(memory_watch.device, "memory", lambda: Memory(self.free_bytes, TOTAL))
+        monkeypatch.setattr(memory_watch.process_tree, "measure", self._tree)
+        monkeypatch.setattr(memory_watch, "ram_offer", lambda memory: memory.free)
+        LEDGER.set(MemoryLedger())
+        self.watch = MemoryWatch(FakeLog([]), self.memory, self.hosts, ledger())
+
+    @property
+    def own_bytes(self):
+        return WEIGHTS + self.engine.health().resident_bytes
+
+    @property
+    def free_bytes(self):
+        return TOTAL - self.own_bytes - self.others_bytes
+
+    def _tree(self):
+        return ProcessTree(Counter({ProcessKind.ENGINES: self.own_bytes}), 0, self.children, self.oom_kills)
+
+    def fill(self):
+        for chat in range(12):
+            self.engine.node.turn(chat, BUDGET // 10)
+
+
+@contextlib.asynccontextmanager
+async def running(monkeypatch):
+    machine = Machine(monkeypatch)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(machine.watch.run)
+        await trio.sleep(1)
+        machine.fill()
+        await trio.sleep(5)
+        yield machine
+        nursery.cancel_scope.cancel()
+
+
+@virtual
+async def test_the_cache_makes_way_for_a_program_and_the_capacity_follows_only_if_that_stays(monkeypatch):
+    async with running(monkeypatch) as machine:
+        assert machine.engine.health().resident_bytes > 0.95 * KV
+        for step in range(1, 101):
+            machine.others_bytes = TOTAL // 3 * step // 100
+            assert machine.free_bytes > FLOOR_BYTES
+            await trio.sleep(0.1)
+        await trio.sleep(FALL_AFTER_S / 2)
+        assert machine.memory.ram_bytes is None
+        await trio.sleep(2 * FALL_AFTER_S)
+        assert machine.memory.ram_bytes == pytest.approx(2 * TOTAL / 3, rel=0.03)
+        machine.others_bytes = 0
+        await trio.sleep(30)
+        assert machine.memory.ram_bytes == TOTAL
+        machine.fill()
+        assert machine.engine.health().resident_bytes > 0.95 * KV
+
+
+@virtual
+async def test_a_new_request_waits_for_memory_while_a_running_one_grows(monkeypatch):
+    async with running(monkeypatch) as machine:
+        node = machine.engine.node
+        node.begin(20, BUDGET // 10)
+        machine.others_bytes = KV * 9 // 10
+        await trio.sleep(5)
+        with pytest.raises(Busy, match="which other programs use"):
+            node.begin(21, BUDGET // 10)
+        assert machine.memory.reclaim(None, 0), "the entry node is told to retry"
+        node.begin(20, BUDGET // 8)
+        machine.others_bytes = 0
+        await trio.sleep(5)
+        node.begin(21, BUDGET // 10)
+
+
+@virtual
+async def test_a_reservation_evicts_chats_and_one_that_cannot_fit_is_refused(monkeypatch):
+    async with running(monkeypatch) as machine:
+        async with ledger().reserve("a helper", 1000 * MB):
+            assert machine.free_bytes >= 1000 * MB + FLOOR_BYTES
+            assert machine.engine.health().resident_bytes > KV / 2
+            assert machine.watch.report().reserved_mb == 1000
+        began = trio.current_time()
+        with pytest.raises(Busy, match="out of memory: a helper needs 6000 MB"):
+            async with ledger().reserve("a helper", 6000 * MB):
+                pass
+        assert trio.current_time() - began == pytest.approx(WAIT_S)
+
+
+@virtual
+async def test_a_refused_buffer_fits_when_the_client_retries(monkeypatch):
+    budget = MemoryBudget(1000 * MB, "memory")
+    async with running(monkeypatch):
+        with pytest.raises(Busy, match="out of memory"):
+            budget.take("", 900 * MB)
+        await trio.sleep(1)
+        budget.take("", 900 * MB)
+
+
+@virtual
+async def test_a_kill_lowers_the_budget_for_a_while_and_is_reported(monkeypatch):
+    async with running(monkeypatch) as machine:
+        machine.oom_kills = 1
+        await trio.sleep(60)
+        assert not machine.watch.warnings, "another program was killed"
+        machine.oom_kills = 2
+        machine.children = frozenset({2})
+        await trio.sleep(3 * FALL_AFTER_S)
+        assert machine.memory.ram_bytes == pytest.approx(0.9 * TOTAL)
+        assert machine.free_bytes > TOTAL / 10
+        assert "ran out of memory and killed" in machine.watch.warnings[0]
+        await trio.sleep(KILL_RECOVERY_S)
+        assert (machine.memory.ram_bytes, machine.watch.warnings, machine.watch.report().oom_kills) == (TOTAL, [], 1)
+
+
+class RefusingLedger(MemoryLedger):
+    """A ledger that has no memory for its ``number``-th reservation, for ``seconds``."""
+
+    def __init__(self, number, seconds):
+        super().__init__()
+        self._number = number
+        self._seconds = seconds
+        self._first_seen = {}
+
+    def fits(self, reservation):
+        first_seen = self._first_seen.setdefault(reservation, trio.current_time())
+        is_refused = list(self._first_seen).index(reservation) == self._number
+        return not (is_refused and trio.current_time() < first_seen + self._seconds)
+
+    async def run(self):
+        while True:
+            await trio.sleep(1)
+            self.measured(0)
+
+
+@pytest.mark.parametrize("seconds", [5, 2 * WAIT_S], ids=["passing", "lasting"])
+@pytest.mark.parametrize("number", range(4))
+@virtual
+async def test_each_refused_reservation_waits_or_fails_clearly_and_leaks_nothing(
+    monkeypatch, tmp_path, number, seconds
+):
+    async def job(*_command, **_options):
+        assert len(ledger().granted) == 1
+        await trio.sleep(1)
+        return JobResult(0, b"", "")
+
+    async def hold_body():
+        with budget.share("", 20 * MB):
+            await trio.sleep(1)
+
+    for module in (pdf_service, model, trial_launcher):
+        monkeypatch.setattr(module, "run_job", job)
+    budget = MemoryBudget(100 * MB, "memory")
+    background = BackgroundScheduler()
+    works = [
+        lambda: pdf_service.PdfService().answer("", b"{}", 60),
+        lambda: model.fetch("some", Config(state_dir=tmp_path), print),
+        lambda: trial_launcher.run_trial(trial_launcher.TrialJob(tmp_path), background, print),
+        hold_body,
+    ]
+    LEDGER.set(refusing := RefusingLedger(number, seconds))
+    errors = {}
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(refusing.run)
+        for index, work in [*enumerate(works)] * 2:
+            try:
+                await work()
+            except Busy as error:
+                errors[index] = error.message
+        nursery.cancel_scope.cancel()
+    assert list(errors) == ([number] if seconds > WAIT_S or works[number] is hold_body else [])
+    assert all(text.startswith("this device is out of memory: ") for text in errors.values())
+    assert (refusing.granted, refusing.waiting, budget.used, background.policy.turns) == ([], [], 0, [])
