@@ -16,15 +16,12 @@ class KnownFailure:
 _BESIDE_OTHERS = "spares on a node that holds only other models"
 _SHEDDING = "an upgrade of the released neighbour, which gives up context for a lost node's layers"
 _HEDGE = "a hedge that restores a waiting chat, even if recomputing it is faster"
-_BOUNDED = "a memory budget that covers all processes and follows the machine"
 
 KNOWN_FAILURES = (
     KnownFailure(_SHEDDING, r"lost response: .*the nodes that are left", after=("takeover by the release",)),
     KnownFailure(_SHEDDING, r"healing: .* advertises a context of", after=("takeover by the release",)),
     KnownFailure(_BESIDE_OTHERS, r"no spare: .* only other models"),
-    KnownFailure(_HEDGE, r"recomputation: .* \(slow\)"),
-    KnownFailure(_BOUNDED, r"OOM kill", after=("memory hog",)),
-    KnownFailure(_BOUNDED, r"doctor: .* OOM kill"),
+    KnownFailure(_HEDGE, r"recomputation: a replica .* \(slow\)"),
 )
 
 

@@ -39,12 +39,13 @@ _SHAPES = {
 
 
 class Library(contextlib.ExitStack):
-    """Imports each model once, with the meshd in the folder ``code``."""
+    """Imports each model once, with the meshd in the folder ``code``. ``sizes`` change the chat model."""
 
-    def __init__(self, code):
+    def __init__(self, code, **sizes):
         super().__init__()
         self._folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="meshd-models-")))
         self._code = code
+        self._sizes = sizes
 
     def store(self, history):
         """Return the folder of a store with the history's models."""
@@ -56,7 +57,7 @@ class Library(contextlib.ExitStack):
         store = ModelStore.under(folder / "state")
         for name in (CHAT, *(name for kind, name in SIDE_MODELS.items() if history.uses(kind))):
             if store.find(name) is None:
-                source = _write(folder / f"{name}.gguf", history.cache)
+                source = _write(folder / f"{name}.gguf", history.cache, self._sizes)
                 with code_from(self._code):
                     done = meshd("pull", str(source), "--state-dir", str(folder / "state"), timeout_s=TORCH_PATIENCE_S)
                 assert done.returncode == 0, done.stderr
@@ -64,12 +65,12 @@ class Library(contextlib.ExitStack):
         return store.root
 
 
-def _write(path, cache):
+def _write(path, cache, sizes):
     if path.stem == "second":
         return tiny_gguf(path, layers=4, tied=False, endless=True, template=CHATML)
     if path.stem == "embedder":
         return bert_gguf(path, pooling=1)
-    return write_chat_model(path, cache)
+    return write_chat_model(path, cache, **sizes)
 
 
 def write_chat_model(path, cache, **sizes):

@@ -84,8 +84,9 @@ def test_a_traceback_is_found_between_events():
 
 
 def test_a_known_failure_excuses_only_its_own_circumstances():
-    assert known_failure(Violation("OOM kill", "1 on d0"), ["memory hog"])
-    assert not known_failure(Violation("OOM kill", "1 on d0"), ["key rotation"])
+    assert known_failure(Violation("recomputation", "a replica recomputed 380 tokens and restored 0 (slow)"), [])
+    assert not known_failure(Violation("recomputation", "a spare recomputed 380 tokens and restored 0 (slow)"), [])
+    assert not known_failure(Violation("OOM kill", "1 on d0"), ["memory hog"])
 
 
 def test_a_lost_context_is_known_only_after_a_takeover_by_the_release():
