@@ -17,7 +17,7 @@ from meshd.inference.served import ServedModel
 from meshd.inference.text import messages as wire
 from meshd.memory_ledger import LEDGER, MemoryLedger
 from meshd.models.storage.store import LocalModel
-from meshd.vocabulary import MB, Health, LayerRange, Loading
+from meshd.vocabulary import MB, LayerRange, Loading
 from tests.api.rig import SPEC, member
 from tests.chain.room import node_id, run
 from tests.fakes.links import FakeNet
@@ -49,8 +49,7 @@ class Node(VisionService):
 async def two_encoders():
     """Gives the net, an entry, and the encoders in the order in which they are asked for ``b"cat"``."""
     ids, net, nodes = [node_id(number) for number in (1, 2, 3)], FakeNet(), {}
-    health = Health(ram_free_mb=4000, kv_total_mb=100, kv_used_mb=30)
-    members = [replace(member(each, each[-2:], (0, 30), projector="p"), health=health) for each in ids[1:]]
+    members = [member(each, each[-2:], (0, 30), projector="p") for each in ids[1:]]
     async with trio.open_nursery() as nursery:
 
         async def serve(service, links):
