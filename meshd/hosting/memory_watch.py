@@ -16,6 +16,7 @@ from meshd.hosting.lifecycle.hosts import HostTable
 from meshd.hosting.replica.replica import NodeMemory
 from meshd.inference.engine import Engine
 from meshd.memory_ledger import MemoryLedger
+from meshd.models.sizes.offload import PROCESSOR
 from meshd.planning.live_memory import (
     EMPTY_RISE_AFTER_S,
     FALL_AFTER_S,
@@ -114,8 +115,13 @@ class MemoryWatch:
         """Return where the node's memory is, for ``/status``."""
         engines = self._memory.engines
         healths = [engine.health() for engine in engines]
+        private_bytes = self._tree.private_bytes
         return MemoryReport(
-            processes_mb={kind.value: self._tree.private_bytes[kind] // MB for kind in ProcessKind},
+            daemon_mb=private_bytes[ProcessKind.DAEMON] // MB,
+            engines_mb=private_bytes[ProcessKind.ENGINES] // MB,
+            tokenizers_mb=private_bytes[ProcessKind.TOKENIZERS] // MB,
+            projectors_mb=private_bytes[ProcessKind.PROJECTORS] // MB,
+            helpers_mb=private_bytes[ProcessKind.HELPERS] // MB,
             mapped_mb=self._tree.mapped_bytes // MB,
             sessions_mb=sum(health.kv_used_bytes for health in healths) // MB,
             caches_mb=self.evictable_bytes // MB,
@@ -135,28 +141,33 @@ class MemoryWatch:
         """Apply a new measurement, and return the interval until the next."""
         self._machine = device.memory()
         scanned_at, scanned_bytes = self._scanned
-        if abs(self._machine.free - scanned_bytes) >= _RESCAN_BYTES or trio.current_time() >= scanned_at + _RESCAN_S:
+        is_stale = abs(self._machine.free - scanned_bytes) >= _RESCAN_BYTES or self._sent.keys() - self._memory.engines
+        if is_stale or trio.current_time() >= scanned_at + _RESCAN_S:
             await self._scan()
-        self._follow(
-            rise_after_s=RISE_AFTER_S if self._memory.has_layers else EMPTY_RISE_AFTER_S, fall_after_s=FALL_AFTER_S
-        )
-        machine = self._machine
-        engines = self._memory.engines
+        rise_after_s = RISE_AFTER_S if self._memory.has_layers else EMPTY_RISE_AFTER_S
+        self._follow(rise_after_s=rise_after_s, fall_after_s=FALL_AFTER_S)
+        return self._hand_out(self._machine, self._memory.engines)
+
+    def _hand_out(self, machine: device.Memory, engines: list[Engine]) -> float:
+        """Give the free memory to the ledger and the engines, and return how long that may go unchecked."""
         uses = list(map(_use_of, engines))
+        healths = [engine.health() for engine in engines]
         evictable_bytes = sum(use.evictable_bytes for use in uses)
-        kept_free = FLOOR_BYTES + self._withheld_bytes
+        offered_bytes = ram_offer(machine)
+        spare_bytes = offered_bytes - FLOOR_BYTES - self._withheld_bytes
         self._ledger.measured(
-            ram_offer(machine) - kept_free,
-            evictable_bytes=evictable_bytes - sum(engine.health().shed_bytes for engine in engines),
+            spare_bytes,
+            evictable_bytes=evictable_bytes - sum(health.shed_bytes for health in healths),
             helper_bytes=self._tree.private_bytes[ProcessKind.HELPERS],
         )
-        spare_bytes = machine.free - kept_free - self._ledger.owed_bytes
-        growth_bytes = self._growth.see(
-            machine.total - machine.free - sum(use.resident_bytes for use in uses), trio.current_time()
-        )
-        margin_bytes = self._margin_bytes(engines) + growth_bytes
+        spare_bytes -= self._ledger.owed_bytes
+        others_bytes = machine.total - machine.free - sum(use.resident_bytes for use in uses)
+        growth_bytes = self._growth.see(others_bytes, trio.current_time())
+        # macOS offers more than is free, by compressing other programs' memory. Cached chats get none of that.
+        margin_bytes = self._margin_bytes(engines) + growth_bytes + offered_bytes - machine.free
         self._limit(engines, uses, spare_bytes, margin_bytes)
-        self._note_shortage(engines, spare_bytes + evictable_bytes)
+        shed_bytes = sum(health.forced_shed_bytes for health in healths)
+        self._missing_bytes = max(0, shed_bytes - spare_bytes - evictable_bytes) if engines else 0
         # Until the next measurement, a program may take a margin's worth of memory in every second.
         ample_s = (spare_bytes - margin_bytes) / cache_margin_bytes(machine.total)
         if not engines or ample_s > 2 * SLOW_POLL_S:
@@ -191,14 +202,17 @@ class MemoryWatch:
         size_bytes = self._lasting.see(
             offered_bytes, trio.current_time(), rise_after_s=rise_after_s, fall_after_s=fall_after_s
         )
-        if size_bytes > before_bytes or (
-            size_bytes < before_bytes and self._memory.can_lose(before_bytes - size_bytes)
-        ):
+        if size_bytes > before_bytes or (size_bytes < before_bytes and self._may_fall(before_bytes - size_bytes)):
             self._lasting.adopt(size_bytes)
             text = f"the memory for this node has changed from {before_bytes // MB} to {size_bytes // MB} MB"
             self._log.emit("memory", text=text, from_mb=before_bytes // MB, to_mb=size_bytes // MB)
             self._memory.set_ram(size_bytes)
             self._hosts.note_ram(size_bytes)
+
+    def _may_fall(self, size_bytes: int) -> bool:
+        # Some kernels do not list a process's children, whose memory would then count as other programs'.
+        sees_own_memory = bool(self._tree.children) or not self._memory.has_layers
+        return sees_own_memory and self._memory.can_lose(size_bytes)
 
     def _limit(self, engines: list[Engine], uses: list[EngineUse], spare_bytes: int, margin_bytes: int) -> None:
         self._sent = {engine: ceiling for engine, ceiling in self._sent.items() if engine in engines}
@@ -207,16 +221,9 @@ class MemoryWatch:
                 self._sent[engine] = ceiling
                 engine.set_ceiling(ceiling)
 
-    def _note_shortage(self, engines: list[Engine], obtainable_bytes: int) -> None:
-        """Record whether the machine, rather than the capacity, is what limits the running and the new sessions."""
-        healths = [engine.health() for engine in engines]
-        shed_bytes = sum(health.forced_shed_bytes for health in healths)
-        self._missing_bytes = max(0, shed_bytes - obtainable_bytes) if engines else 0
-        unused_bytes = sum(health.kv_total_bytes - health.kv_used_bytes for health in healths)
-        self._memory.note_shortage(is_short=obtainable_bytes < unused_bytes)
-
 
 def _use_of(engine: Engine) -> EngineUse:
     health = engine.health()
     sheddable_bytes = max(0, engine.info.sheddable_bytes - health.shed_bytes)
-    return EngineUse(health.resident_bytes, health.evictable_bytes, sheddable_bytes, is_busy=health.sessions > 0)
+    is_on_gpu = any(share.device != PROCESSOR for share in engine.info.placement)
+    return EngineUse(health.resident_bytes, health.evictable_bytes, sheddable_bytes, health.sessions > 0, is_on_gpu)

@@ -13,7 +13,7 @@ from typing import Final
 
 from meshd.config import Config
 from meshd.config_parsers import model_name
-from meshd.errors import CallerError, LocalError, ModelNotFound, ModelRefused, UsageError
+from meshd.errors import Busy, CallerError, LocalError, ModelNotFound, ModelRefused, UsageError
 from meshd.eventlog import EventLog
 from meshd.inference.engines import runtime_mb_of
 from meshd.memory_ledger import ledger
@@ -108,6 +108,8 @@ async def fetch(
     try:
         async with ledger().reserve(f"pulling {name}", _PULL_BYTES):
             done = await run_job(command, on_line=on_line)
+    except Busy as error:
+        raise LocalError(error.message) from None
     except OSError as error:  # The system has run out of memory or file descriptors.
         raise LocalError(f"meshd pull {name} cannot be started: {error.strerror or error}") from None
     if done.status == 0:

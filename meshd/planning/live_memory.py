@@ -15,6 +15,7 @@ from typing import Final
 from meshd.planning.capacity import HEADROOM_MB
 from meshd.vocabulary import MB
 
+UNLIMITED: Final = 1 << 60
 # Running requests and helper processes leave this much memory free.
 FLOOR_BYTES: Final = HEADROOM_MB // 4 * MB
 # Cached chats leave free what a program takes in a second if it fills the whole memory in this time.
@@ -38,13 +39,15 @@ class EngineUse:
     """An engine's use of memory.
 
     ``resident_bytes`` are its KV and its cached weights, less the weights that it has shed. It can evict
-    ``evictable_bytes`` of them, and shed ``sheddable_bytes`` more.
+    ``evictable_bytes`` of them, and shed ``sheddable_bytes`` more. The KV of an engine that ``is_on_gpu`` may take
+    hardly any RAM.
     """
 
     resident_bytes: int
     evictable_bytes: int = 0
     sheddable_bytes: int = 0
     is_busy: bool = False
+    is_on_gpu: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,10 +79,13 @@ def ceilings(uses: Sequence[EngineUse], spare_bytes: int, margin_bytes: int) -> 
     """
     for_caches = _changes(uses, spare_bytes - margin_bytes)
     for_sessions = _changes(uses, spare_bytes)
-    return [
-        Ceiling(use.resident_bytes + min(cache, session), use.resident_bytes + session)
-        for use, cache, session in zip(uses, for_caches, for_sessions, strict=True)
-    ]
+    return [_ceiling(*each) for each in zip(uses, for_caches, for_sessions, strict=True)]
+
+
+def _ceiling(use: EngineUse, for_caches: int, for_sessions: int) -> Ceiling:
+    if use.is_on_gpu:  # Only its caches give way, and only once RAM is short.
+        return Ceiling(use.resident_bytes + for_caches if for_caches < 0 else UNLIMITED, UNLIMITED)
+    return Ceiling(use.resident_bytes + min(for_caches, for_sessions), use.resident_bytes + for_sessions)
 
 
 def _changes(uses: Sequence[EngineUse], spare_bytes: int) -> list[int]:

@@ -217,7 +217,11 @@ class OpenPort(Struct, frozen=True):
 class MemoryReport(Struct, frozen=True, kw_only=True):
     """Where a node's memory is. ``waiting`` names what is waiting for memory."""
 
-    processes_mb: dict[str, int] = {}
+    daemon_mb: int = 0
+    engines_mb: int = 0
+    tokenizers_mb: int = 0
+    projectors_mb: int = 0
+    helpers_mb: int = 0
     mapped_mb: int = 0
     sessions_mb: int = 0
     caches_mb: int = 0

@@ -8,21 +8,21 @@ import sys
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from enum import StrEnum
+from enum import Enum, auto
 from typing import Final
 
 from meshd import system
 from meshd.system import device, drm
 
 
-class ProcessKind(StrEnum):
+class ProcessKind(Enum):
     """What a process of the node is for. A model's capacity covers all but the daemon and the helpers."""
 
-    DAEMON = "daemon"
-    ENGINES = "engines"
-    TOKENIZERS = "tokenizers"
-    PROJECTORS = "projectors"
-    HELPERS = "helpers"
+    DAEMON = auto()
+    ENGINES = auto()
+    TOKENIZERS = auto()
+    PROJECTORS = auto()
+    HELPERS = auto()
 
 
 _KINDS: Final = {

@@ -12,7 +12,7 @@ from meshd.api.attachments import pdf_service
 from meshd.api.http.budget import MemoryBudget
 from meshd.background import BackgroundScheduler
 from meshd.config import Config
-from meshd.errors import Busy
+from meshd.errors import Busy, LocalError
 from meshd.hosting import memory_watch, model
 from meshd.hosting.memory_watch import MemoryWatch
 from meshd.hosting.replica.placement import Placement
@@ -42,7 +42,7 @@ SCALE = KV // BUDGET
 class Engine:
     """An engine with the real KV ledger, which applies a ceiling at once."""
 
-    info = SimpleNamespace(sheddable_bytes=0, workspace_bytes=0)
+    info = SimpleNamespace(sheddable_bytes=0, workspace_bytes=0, placement=())
 
     def __init__(self):
         self.node = Node()
@@ -130,8 +130,11 @@ async def test_a_new_request_waits_for_memory_while_a_running_one_grows(monkeypa
         await trio.sleep(5)
         with pytest.raises(Busy, match="which other programs use"):
             node.begin(21, BUDGET // 10)
-        assert machine.memory.reclaim(None, 0), "the entry node is told to retry"
         node.begin(20, BUDGET // 8)
+        began = trio.current_time()
+        while machine.memory.reclaim(None, KV // 10):  # The entry node retries for as long as it is told to.
+            await trio.sleep(1)
+        assert trio.current_time() - began == pytest.approx(WAIT_S, abs=1)
         machine.others_bytes = 0
         await trio.sleep(5)
         node.begin(21, BUDGET // 10)
@@ -229,7 +232,7 @@ async def test_each_refused_reservation_waits_or_fails_clearly_and_leaks_nothing
         for index, work in [*enumerate(works)] * 2:
             try:
                 await work()
-            except Busy as error:
+            except (Busy, LocalError) as error:
                 errors[index] = error.message
         nursery.cancel_scope.cancel()
     assert list(errors) == ([number] if seconds > WAIT_S or works[number] is hold_body else [])

@@ -8,6 +8,7 @@ from meshd.planning.live_memory import (
     FALL_AFTER_S,
     KILL_RECOVERY_S,
     RISE_AFTER_S,
+    UNLIMITED,
     Ceiling,
     EngineUse,
     Growth,
@@ -36,6 +37,12 @@ def test_the_ceilings_free_what_is_missing_and_caches_go_first(uses, spare_bytes
 def test_an_idle_model_sheds_its_weights_before_a_busy_one():
     idle, busy = EngineUse(10, 10, 100), EngineUse(50, 20, 100, is_busy=True)
     assert ceilings([idle, busy], -90, 0) == [Ceiling(-60, -60), Ceiling(30, 30)]
+
+
+def test_free_ram_does_not_limit_what_a_gpu_holds_until_it_runs_out():
+    use = EngineUse(100, 80, is_on_gpu=True)
+    assert ceilings([use], 30, 20) == [Ceiling(UNLIMITED, UNLIMITED)]
+    assert ceilings([use], -30, 20) == [Ceiling(50, UNLIMITED)]
 
 
 def test_growth_is_expected_to_continue_only_while_it_lasts():

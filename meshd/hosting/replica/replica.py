@@ -33,7 +33,7 @@ from meshd.inference.model_kv import ModelKv
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import EngineSupervisor, HandOver, Loader
 from meshd.links.interface import Links
-from meshd.memory_ledger import WAIT_S
+from meshd.memory_ledger import WAIT_S, ledger
 from meshd.models.sizes.kv_budget import tokens_held
 from meshd.models.storage.store import LocalModel
 from meshd.planning.away import stands_aside
@@ -50,6 +50,7 @@ from meshd.vocabulary import LOAD_WAITING, MB, Capability, LayerRange, SessionId
 _RESIZE_TIMEOUT_S: Final = 10.0
 _POLL_S: Final = 0.25  # A load checks at this interval whether other models' responses have finished.
 _MEMORY_RETURN_DELAY_S: Final = 2.0  # The engines regain a draft model's memory within this time after it is unloaded.
+_SHORTAGE_GAP_S: Final = 5.0  # A waiting request asks for memory more often than this.
 # KV cache memory that is reserved for a conversation's failover stays unavailable to draft models for this long,
 # because another turn may follow.
 KV_RESERVATION_S: Final = 3600.0
@@ -66,7 +67,8 @@ class NodeMemory:
     def __init__(self, config: Config, wanted_back: Callable[[], bool] = bool) -> None:
         self.ram_bytes: int | None = None
         self.remeasure: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
-        self._short_since = math.inf  # Since this time, the machine has had less memory than the KV budgets.
+        # These are the first and the latest time of a series of conversations that the machine had no memory for.
+        self._short_since = self._short_at = -math.inf
         self.wanted_back = wanted_back
         self.settings = ElectionSettings.of(config)
         self._replicas: list[Replica] = []
@@ -113,9 +115,16 @@ class NodeMemory:
         """
         now = trio.current_time()
         self._claims[replica, kv_bytes] = now + KV_RESERVATION_S
-        if self._short_since <= now < self._short_since + WAIT_S:
+        if kv_bytes > ledger().obtainable_bytes and self._is_shortage_recent(now):
             return True
         return now < self._returned_at + _MEMORY_RETURN_DELAY_S or (self._lent_bytes > 0 and not self.can_lend(0))
+
+    def _is_shortage_recent(self, now: float) -> bool:
+        """Record that the machine lacks the memory for a conversation, and return whether that may still wait for it."""
+        if now > self._short_at + _SHORTAGE_GAP_S:
+            self._short_since = now
+        self._short_at = now
+        return now < self._short_since + WAIT_S
 
     def can_lend(self, more_bytes: int) -> bool:
         """Whether draft models can borrow ``more_bytes`` without taking KV cache that `reclaim` has reserved."""
@@ -139,7 +148,7 @@ class NodeMemory:
         """Whether an automatic capacity has fallen so far that it no longer holds even the loaded weights."""
         holders = [each for each in self._replicas if each.in_memory and each.placement.offer]
         weights_bytes = sum(each.footprint.spec.weight_bytes(each.in_memory[0]) for each in holders)
-        return weights_bytes > self._capacity_mb * MB
+        return weights_bytes > max((each.placement.capacity_mb for each in holders), default=0) * MB
 
     def can_lose(self, size_bytes: int) -> bool:
         """Return whether the capacity may fall by ``size_bytes`` now, because every running response could still finish.
@@ -160,10 +169,6 @@ class NodeMemory:
         for replica in self._replicas:
             replica.follow_ram()
         self.divide()
-
-    def note_shortage(self, *, is_short: bool) -> None:
-        """Record whether the machine has less memory than the engines' KV budgets."""
-        self._short_since = min(self._short_since, trio.current_time()) if is_short else math.inf
 
     @property
     def left_bytes(self) -> int:
@@ -422,11 +427,11 @@ class Replica:
     def granted(self, placement: Placement, layers: LayerRange) -> Placement:
         """Reserve GPU memory for the next engine, and return ``placement`` limited to what other models leave free."""
         spec = self._local.spec
-        ledger = self._memory.gpus
-        gpus = ledger.grant(self, placement.gpus, spec, layers)
-        self.gpu_mb = ledger.occupied_mb(self)
+        gpu_ledger = self._memory.gpus
+        gpus = gpu_ledger.grant(self, placement.gpus, spec, layers)
+        self.gpu_mb = gpu_ledger.occupied_mb(self)
         if placement.gpus and not gpus:
-            warning = f"{spec.name} runs on the CPU, because other models fill {ledger.divided}"
+            warning = f"{spec.name} runs on the CPU, because other models fill {gpu_ledger.divided}"
             return replace(placement, gpus=(), warning=warning)
         return replace(placement, gpus=gpus)
 

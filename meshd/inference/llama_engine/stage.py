@@ -233,7 +233,7 @@ class LlamaStage:
         shape = PassShape(
             row_bytes=plan.row_bytes,
             tokens=min(plan.cells_in(kv_bytes, plan.cost), context or sys.maxsize),
-            best_rows=_BULK_PREFILL_ROWS if plan.expert_types or self.disk else PASS_ROWS,
+            best_rows=_BULK_PREFILL_ROWS if plan.expert_types else PASS_ROWS,
             block_rows=PASS_ROWS,
             threads=threads,
             score_bytes=untiled_bytes_per_cell(head_width, threads) if self.kernels else 0,
@@ -290,7 +290,11 @@ class LlamaStage:
         """
         if self.gpus:
             return self.gpus.bulk_rows
-        return self.workspace.rows if self.batch_invariant and (self.plan.expert_types or self.disk) else 0
+        if not self.batch_invariant:
+            return 0
+        if self.disk:  # Its passes take their memory from the cached weights (`_max_prefill_rows`).
+            return _BULK_PREFILL_ROWS
+        return self.workspace.rows if self.plan.expert_types else 0
 
     @property
     def limits_batches(self) -> bool:
