@@ -2,14 +2,15 @@
 
 The model is a random MoE model with 170 MB of weights, 64 kB of KV per token and a projector.
 
-``storm`` sends two devices a long prompt, eight clients, a schema, a PDF and an image at once, pulls another model on the
-first, and kills the second during the responses. ``hog`` starts a program that takes a third of a lone device's memory in
-10 s during four responses, and then lets it take and free that memory every 20 s. ``late`` starts a node on a device whose
-memory is taken, and measures how soon the model starts to load once that program has exited. Every response must equal
-the undisturbed one.
+``storm`` sends two devices a long prompt, eight clients, a schema, a PDF and an image at once, pulls another model on
+the first, and kills the second during the responses. ``hog`` starts a program that takes a third of a lone device's
+memory in 10 s during four responses, and then lets it take and free that memory every 20 s. ``squeeze`` sends a long
+prompt while a program has taken all memory but the weights', and then ends that program. ``late`` starts a node on a
+device whose memory is taken, and measures how soon the model starts to load once that program has exited. Every
+response must equal the undisturbed one.
 
     PRESSURE_MB      1024,2048,8192
-    PRESSURE_PARTS   storm,hog,late
+    PRESSURE_PARTS   storm,hog,squeeze,late
 """
 
 import base64
@@ -38,7 +39,7 @@ from tests.released.checkout import SEVENTH_RELEASE
 from tests.rooms import TORCH_PATIENCE_S, until
 
 SIZES_MB = [int(size) for size in os.environ.get("PRESSURE_MB", "1024,2048,8192").split(",")]
-PARTS = os.environ.get("PRESSURE_PARTS", "storm,hog,late").split(",")
+PARTS = os.environ.get("PRESSURE_PARTS", "storm,hog,squeeze,late").split(",")
 KV_MB_PER_TOKEN = 1 / 16
 HOG_S = 10
 CYCLE_S = 20
@@ -179,6 +180,24 @@ def beside_hog(store, memory_mb):
         }
 
 
+def squeeze(store, memory_mb):
+    with home_of(store, [memory_mb]) as home:
+        (device,) = home.devices
+        context = start(home)
+        request = chat(random.Random(3), int(0.9 * context) - apps.RESPONSE_TOKENS, 8)
+        expected = send(home, request)
+        until(lambda: not device.get("/status")["kv_sessions"], "the request's end")
+        left_mb = memory_mb - int(device.limits.private_mb) + device.get("/status")["memory"]["caches_mb"]
+        with hog(device, left_mb - 16, 3 * HOG_S) as has_taken:
+            has_taken()
+            task = in_background(send, home, request)
+            time.sleep(CYCLE_S)
+            status = device.get("/status")
+            has_waited = not task.done()
+        row = outcome(home, [task.result(TORCH_PATIENCE_S)], [expected])
+        return row | {"has_waited": has_waited, "memory": status["memory"], "warnings": status["warnings"]}
+
+
 def late(store, memory_mb):
     with home_of(store, [memory_mb]) as home:
         (device,) = home.devices
@@ -198,7 +217,7 @@ def run() -> None:
     history = replace(history, cache="dense", steps=(replace(history.steps[0], side_requests=("image",)),))
     with Library(ROOT, layers=4, context=8192) as library:
         store = library.store(history)
-        for part, measure in (("storm", storm), ("hog", beside_hog), ("late", late)):
+        for part, measure in (("storm", storm), ("hog", beside_hog), ("squeeze", squeeze), ("late", late)):
             for memory_mb in SIZES_MB if part in PARTS else ():
                 recorder.row(part=part, memory_mb=memory_mb, **measure(store, memory_mb))
 
