@@ -78,33 +78,32 @@ class MemoryLedger:
         """The most that a reservation could get without waiting for a request or a program to end."""
         return self._free_bytes + self._evictable_bytes - self.owed_bytes
 
-    def fits(self, reservation: MemoryNeed) -> bool:
-        return reservation.size_bytes <= self._free_bytes - self.owed_bytes
+    def fits(self, need: MemoryNeed) -> bool:
+        return need.size_bytes <= self._free_bytes - self.owed_bytes
 
     @asynccontextmanager
-    async def reserve(self, what: str, size_bytes: int) -> AsyncIterator[None]:
+    async def reserve(self, need: MemoryNeed) -> AsyncIterator[None]:
         """Wait for memory, and keep it reserved for the duration of the block. Raises Busy."""
-        reservation = MemoryNeed(what, size_bytes)
-        await self.wait_for(reservation)
-        self.granted.append(reservation)
+        await self.wait_for(need)
+        self.granted.append(need)
         self.wanted.set()
         try:
             yield
         finally:
-            self.granted.remove(reservation)
+            self.granted.remove(need)
 
-    async def wait_for(self, reservation: MemoryNeed) -> None:
+    async def wait_for(self, need: MemoryNeed) -> None:
         """Wait until the memory is free, without holding it. Raises Busy."""
-        self.waiting.append(reservation)
+        self.waiting.append(need)
         try:
             with trio.fail_after(WAIT_S):
-                while not self.fits(reservation):
+                while not self.fits(need):
                     self.wanted.set()
                     await self._measured.wait()
         except trio.TooSlowError:
-            raise self._refusal(reservation) from None
+            raise self._refusal(need) from None
         finally:
-            self.waiting.remove(reservation)
+            self.waiting.remove(need)
 
     async def refresh(self) -> None:
         """Wait for a new measurement, if anything measures."""
@@ -115,15 +114,15 @@ class MemoryLedger:
     def take_buffer(self, what: str, size_bytes: int) -> None:
         """Account for memory that this process allocates at once, and so cannot wait for. Raises Busy."""
         self.wanted.set()
-        if not self.fits(reservation := MemoryNeed(what, size_bytes)):
+        if not self.fits(need := MemoryNeed(what, size_bytes)):
             self._refused = trio.current_time(), size_bytes
-            raise self._refusal(reservation)
+            raise self._refusal(need)
         self._buffer_bytes += size_bytes
 
-    def _refusal(self, reservation: MemoryNeed) -> Busy:
+    def _refusal(self, need: MemoryNeed) -> Busy:
         free_mb = max(0.0, self._free_bytes - self.owed_bytes) / MB
         return Busy(
-            f"this device is out of memory: {reservation.what} needs {math.ceil(reservation.size_bytes / MB)} MB, and"
+            f"this device is out of memory: {need.what} needs {math.ceil(need.size_bytes / MB)} MB, and"
             f" {free_mb:.0f} MB can be spared; close other programs there, or try again later"
         )
 

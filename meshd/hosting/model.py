@@ -13,10 +13,10 @@ from typing import Final
 
 from meshd.config import Config
 from meshd.config_parsers import model_name
-from meshd.errors import Busy, CallerError, LocalError, ModelNotFound, ModelRefused, UsageError
+from meshd.errors import CallerError, LocalError, ModelNotFound, ModelRefused, UsageError
 from meshd.eventlog import EventLog
 from meshd.inference.engines import runtime_mb_of
-from meshd.memory_ledger import ledger
+from meshd.memory_ledger import MemoryNeed
 from meshd.models.catalog import CatalogEntry, name_to_pull
 from meshd.models.dtypes import SAFETENSORS
 from meshd.models.hash_model import is_hash_model, parse_hash_model
@@ -106,10 +106,7 @@ async def fetch(
     if for_answer:
         command.append("--for-answer")
     try:
-        async with ledger().reserve(f"pulling {name}", _PULL_BYTES):
-            done = await run_job(command, on_line=on_line)
-    except Busy as error:
-        raise LocalError(error.message) from None
+        done = await run_job(command, on_line=on_line, need=MemoryNeed("the pull", _PULL_BYTES))
     except OSError as error:  # The system has run out of memory or file descriptors.
         raise LocalError(f"meshd pull {name} cannot be started: {error.strerror or error}") from None
     if done.status == 0:

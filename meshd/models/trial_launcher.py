@@ -17,15 +17,14 @@ import trio
 
 from meshd.background import BackgroundScheduler
 from meshd.background_policy import BackgroundJob, JobPace
-from meshd.errors import Busy
-from meshd.memory_ledger import ledger
+from meshd.memory_ledger import MemoryNeed
 from meshd.system.job_lines import JobLine
 from meshd.system.jobs import JobResult, run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import MB, LayerRange
 
 # The recorder needs at least this much memory. It maps the weights, a few layers at a time.
-_RECORDER_BYTES: Final = 128 * MB
+_RECORDER: Final = MemoryNeed("the trial run", 128 * MB)
 _STOP_POLL_S: Final = 0.05
 
 
@@ -58,7 +57,7 @@ async def run_trial(
     on_line: Callable[[JobLine], None],
     is_awaited: Callable[[], bool] = lambda: True,
 ) -> JobResult:
-    """Run a trial to its end, in the background unless someone waits for it. Raises OSError or Busy."""
+    """Run a trial to its end, in the background unless someone waits for it. Raises OSError."""
     while (done := await _run_at_one_priority(trial, background, on_line, is_awaited)) is None:
         pass
     return done
@@ -71,7 +70,7 @@ async def _run_at_one_priority(
 
     The process has to be restarted because only root can raise the priority of a running process.
     """
-    done: JobResult | OSError | Busy | None = None
+    done: JobResult | OSError | None = None
 
     async def watch() -> None:
         await background.until(lambda: background.policy.pace(turn) is not pace)
@@ -82,12 +81,11 @@ async def _run_at_one_priority(
         flags = [] if pace is JobPace.NORMAL else ["--background"]
         nursery.start_soon(watch)
         try:
-            async with ledger().reserve("the trial run", _RECORDER_BYTES):
-                done = await run_job([*trial.command(), *flags], on_line=on_line, says_on_stdout=True)
-        except (OSError, Busy) as error:
+            done = await run_job([*trial.command(), *flags], on_line=on_line, says_on_stdout=True, need=_RECORDER)
+        except OSError as error:
             done = error  # The error is raised outside the nursery, which would wrap it in an exception group.
         nursery.cancel_scope.cancel()
-    if isinstance(done, Exception):
+    if isinstance(done, OSError):
         raise done
     return done
 

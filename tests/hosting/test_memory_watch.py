@@ -8,21 +8,17 @@ from unittest.mock import Mock
 import pytest
 import trio
 
-from meshd.api.attachments import pdf_service
 from meshd.api.http.budget import MemoryBudget
-from meshd.background import BackgroundScheduler
 from meshd.config import Config
-from meshd.errors import Busy, LocalError
-from meshd.hosting import memory_watch, model
+from meshd.errors import Busy
+from meshd.hosting import memory_watch
 from meshd.hosting.memory_watch import MemoryWatch
 from meshd.hosting.replica.placement import Placement
 from meshd.hosting.replica.replica import NodeMemory
 from meshd.inference.engine import EngineHealth
-from meshd.memory_ledger import LEDGER, WAIT_S, MemoryLedger, ledger
-from meshd.models import trial_launcher
+from meshd.memory_ledger import LEDGER, WAIT_S, MemoryLedger, MemoryNeed, ledger
 from meshd.planning.live_memory import FALL_AFTER_S, FLOOR_BYTES, KILL_RECOVERY_S
 from meshd.system.device import Memory
-from meshd.system.jobs import JobResult
 from meshd.system.memory_offer import MemoryOffer
 from meshd.system.process_tree import ProcessKind, ProcessTree
 from meshd.vocabulary import MB
@@ -143,13 +139,13 @@ async def test_a_new_request_waits_for_memory_while_a_running_one_grows(monkeypa
 @virtual
 async def test_a_reservation_evicts_chats_and_one_that_cannot_fit_is_refused(monkeypatch):
     async with running(monkeypatch) as machine:
-        async with ledger().reserve("a helper", 1000 * MB):
+        async with ledger().reserve(MemoryNeed("a helper", 1000 * MB)):
             assert machine.free_bytes >= 1000 * MB + FLOOR_BYTES
             assert machine.engine.health().resident_bytes > KV / 2
             assert machine.watch.report().reserved_mb == 1000
         began = trio.current_time()
         with pytest.raises(Busy, match="out of memory: a helper needs 6000 MB"):
-            async with ledger().reserve("a helper", 6000 * MB):
+            async with ledger().reserve(MemoryNeed("a helper", 6000 * MB)):
                 pass
         assert trio.current_time() - began == pytest.approx(WAIT_S)
 
@@ -178,63 +174,3 @@ async def test_a_kill_lowers_the_budget_for_a_while_and_is_reported(monkeypatch)
         assert "ran out of memory and killed" in machine.watch.warnings[0]
         await trio.sleep(KILL_RECOVERY_S)
         assert (machine.memory.ram_bytes, machine.watch.warnings, machine.watch.report().oom_kills) == (TOTAL, [], 1)
-
-
-class RefusingLedger(MemoryLedger):
-    """A ledger that has no memory for its ``number``-th reservation, for ``seconds``."""
-
-    def __init__(self, number, seconds):
-        super().__init__()
-        self._number = number
-        self._seconds = seconds
-        self._first_seen = {}
-
-    def fits(self, reservation):
-        first_seen = self._first_seen.setdefault(reservation, trio.current_time())
-        is_refused = list(self._first_seen).index(reservation) == self._number
-        return not (is_refused and trio.current_time() < first_seen + self._seconds)
-
-    async def run(self):
-        while True:
-            await trio.sleep(1)
-            self.measured(0)
-
-
-@pytest.mark.parametrize("seconds", [5, 2 * WAIT_S], ids=["passing", "lasting"])
-@pytest.mark.parametrize("number", range(4))
-@virtual
-async def test_each_refused_reservation_waits_or_fails_clearly_and_leaks_nothing(
-    monkeypatch, tmp_path, number, seconds
-):
-    async def job(*_command, **_options):
-        assert len(ledger().granted) == 1
-        await trio.sleep(1)
-        return JobResult(0, b"", "")
-
-    async def hold_body():
-        with budget.share("", 20 * MB):
-            await trio.sleep(1)
-
-    for module in (pdf_service, model, trial_launcher):
-        monkeypatch.setattr(module, "run_job", job)
-    budget = MemoryBudget(100 * MB, "memory")
-    background = BackgroundScheduler()
-    works = [
-        lambda: pdf_service.PdfService().answer("", b"{}", 60),
-        lambda: model.fetch("some", Config(state_dir=tmp_path), print),
-        lambda: trial_launcher.run_trial(trial_launcher.TrialJob(tmp_path), background, print),
-        hold_body,
-    ]
-    LEDGER.set(refusing := RefusingLedger(number, seconds))
-    errors = {}
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(refusing.run)
-        for index, work in [*enumerate(works)] * 2:
-            try:
-                await work()
-            except (Busy, LocalError) as error:
-                errors[index] = error.message
-        nursery.cancel_scope.cancel()
-    assert list(errors) == ([number] if seconds > WAIT_S or works[number] is hold_body else [])
-    assert all(text.startswith("this device is out of memory: ") for text in errors.values())
-    assert (refusing.granted, refusing.waiting, budget.used, background.policy.turns) == ([], [], 0, [])

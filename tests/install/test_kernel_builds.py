@@ -220,7 +220,7 @@ class Inviter:
         invited_kernels.take_kernels(JoinLink.parse(link))
         return [target for target in build.TARGETS if build.installed(target)]
 
-    async def _run_job(self, words):
+    async def _run_job(self, words, **_options):
         try:
             kernels.supply([build.BY_FILE[words[4]]], offline="--offline" in words)
         except InstallFailed as error:
@@ -269,7 +269,7 @@ def test_nothing_is_compiled_for_an_invite_that_has_ended(inviter, compiled, cap
 
 
 def test_a_compile_never_outlasts_the_invite(inviter, monkeypatch, capsys):
-    async def compile_for_ten_minutes(_words):
+    async def compile_for_ten_minutes(_words, **_options):
         try:
             await trio.sleep(600)
         finally:

@@ -39,6 +39,7 @@ from meshd.install.wheel import SERVED_NAMES, WHEEL_NAME, own_wheel
 from meshd.install.without_python import fetching_python
 from meshd.links.identity import mesh_key
 from meshd.links.identity.mesh_key import KeyRing, MeshKey
+from meshd.memory_ledger import MemoryNeed
 from meshd.models.dtypes import file_format
 from meshd.signals import Signal
 from meshd.system.jobs import run_job
@@ -79,6 +80,7 @@ _LOCAL_ONLY_NOTICE: Final = (
     " loopback address in --http and --mesh."
 )
 _REMOTE_ACCESS_HINT: Final = 'For a VPN or Caddy, see "A phone away from home" in docs/network.md.'
+_COMPILER: Final = MemoryNeed("compiling the kernels", 256 << 20)
 
 
 class GuestHttps(Protocol):
@@ -413,7 +415,11 @@ class InviteApi:
             async with self._compiling, self._background.turn(BackgroundJob.KERNEL_BUILD, is_awaited=lambda: True):
                 if await trio.to_thread.run_sync(build.find, target) is None:
                     self._node.events.emit("invite", text=f"compiling the kernels {target.file} for a new device")
-                    why = (await run_job(on_demand.command(target, offline=not self._config.may_install))).last_words
+                    command = on_demand.command(target, offline=not self._config.may_install)
+                    try:
+                        why = (await run_job(command, need=_COMPILER)).last_words
+                    except OSError as error:
+                        why = f"the compiler cannot be started: {error.strerror or error}"
         if (path := await trio.to_thread.run_sync(build.find, target)) is None:
             self._node.events.emit("invite", level="warning", text=why)
             raise Conflict(why)

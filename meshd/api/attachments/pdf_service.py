@@ -17,7 +17,7 @@ from meshd.api.attachments.pdf_reader import PdfRequest, PdfText
 from meshd.api.http.budget import OWNER
 from meshd.errors import CallerError, NotReady
 from meshd.fair_queue import FairQueue
-from meshd.memory_ledger import ledger
+from meshd.memory_ledger import MemoryNeed
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import DEFAULT_SESSIONS, MB
@@ -86,9 +86,9 @@ def _output(outcome: _Outcome) -> bytes:
 async def _run_reader(body: bytes, limit_s: float) -> _Outcome:
     """Run the PDF reader subprocess, and return its exit status and output. Transient failures raise an error."""
     command = module_command(pdf_reader.__name__)
+    need = MemoryNeed("the PDF", _READER_BYTES + _READER_COPIES * len(body))
     try:
-        async with ledger().reserve("reading the PDF", _READER_BYTES + _READER_COPIES * len(body)):
-            done = await run_job(command, stdin=body, limit_s=limit_s)
+        done = await run_job(command, stdin=body, limit_s=limit_s, need=need)
     except trio.TooSlowError:
         raise CallerError(f"the PDF takes more than {limit_s:g} s to read: send fewer pages") from None
     except OSError as error:

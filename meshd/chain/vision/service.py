@@ -41,7 +41,7 @@ from meshd.inference.served import ServedModel
 from meshd.inference.text import messages as wire
 from meshd.inference.text.child import ResourceLimitExceeded, TextChild
 from meshd.links.interface import Links, Message, Stream
-from meshd.memory_ledger import ledger
+from meshd.memory_ledger import MemoryNeed, ledger
 from meshd.models.sizes.projector import image_cache_bytes
 from meshd.models.storage.store import LocalModel
 from meshd.reconnect import GRACE_S, RECONNECT_DELAY_S, ReconnectDeadline
@@ -310,7 +310,7 @@ class VisionService:
 
     async def _decode_within(self, data: bytes, memory_bytes: int) -> wire.Pixels:
         try:
-            async with ledger().reserve("decoding the image", memory_bytes):
+            async with ledger().reserve(MemoryNeed("decoding the image", memory_bytes)):
                 return await self._call(
                     "decoder", [], wire.DecodePicture(data, memory_bytes), wire.Pixels, DECODE_TIMEOUT_S
                 )

@@ -71,7 +71,7 @@ class TextChild:
         """
         if self._lock.statistics().tasks_waiting >= _MAX_WAITING:
             raise Busy("too many texts wait for the tokenizer")
-        reserving = ledger().reserve(need.what, need.size_bytes) if need and need.size_bytes else nullcontext()
+        reserving = ledger().reserve(need) if need and need.size_bytes else nullcontext()
         async with self._lock, reserving:
             with trio.CancelScope(shield=True):
                 answer = await self._answer(request, limit_s)
