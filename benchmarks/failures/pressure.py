@@ -41,6 +41,7 @@ from tests.rooms import TORCH_PATIENCE_S, until
 SIZES_MB = [int(size) for size in os.environ.get("PRESSURE_MB", "1024,2048,8192").split(",")]
 PARTS = os.environ.get("PRESSURE_PARTS", "storm,hog,squeeze,late").split(",")
 KV_MB_PER_TOKEN = 1 / 16
+MOST_CHATS = 50
 HOG_S = 10
 CYCLE_S = 20
 CYCLES = 3
@@ -98,7 +99,8 @@ def fill(home, context):
     """Send chats of two turns until their KV caches exceed what the devices hold."""
     rng = random.Random(0)
     kv_mb = sum(device.get("/status")["kv_total_mb"] for device in home.devices)
-    tokens = min(context // 3, 512)
+    # A shorter chat would be charged for more memory than it takes.
+    tokens = min(context // 2, max(512, int(kv_mb / KV_MB_PER_TOKEN / MOST_CHATS)))
     for _ in range(int(kv_mb / KV_MB_PER_TOKEN / tokens) + 2):
         messages = [apps.user_message(rng, tokens)]
         text = send(home, apps.chat_request("filler", "openai", messages, 2)).text

@@ -94,7 +94,8 @@ class MemoryWatch:
     @property
     def evictable_bytes(self) -> int:
         """The memory of the caches, which other programs get when they need it."""
-        return sum(_use_of(engine).evictable_bytes for engine in self._memory.engines)
+        healths = (engine.health() for engine in self._memory.engines)
+        return sum(max(0, health.evictable_bytes - health.padding_bytes) for health in healths)
 
     @property
     def warnings(self) -> list[str]:
@@ -152,7 +153,7 @@ class MemoryWatch:
         """Give the free memory to the ledger and the engines, and return how long that may go unchecked."""
         uses = list(map(_use_of, engines))
         healths = [engine.health() for engine in engines]
-        evictable_bytes = sum(use.evictable_bytes for use in uses)
+        evictable_bytes = self.evictable_bytes
         offered_bytes = ram_offer(machine)
         spare_bytes = offered_bytes - FLOOR_BYTES - self._withheld_bytes
         self._ledger.measured(
@@ -161,7 +162,7 @@ class MemoryWatch:
             helper_bytes=self._tree.private_bytes[ProcessKind.HELPERS],
         )
         spare_bytes -= self._ledger.owed_bytes
-        others_bytes = machine.total - machine.free - sum(use.resident_bytes for use in uses)
+        others_bytes = machine.total - machine.free - sum(each.resident_bytes - each.padding_bytes for each in healths)
         growth_bytes = self._growth.see(others_bytes, trio.current_time())
         # macOS offers more than is free, by compressing other programs' memory. Cached chats get none of that.
         margin_bytes = self._margin_bytes(engines) + growth_bytes + offered_bytes - machine.free

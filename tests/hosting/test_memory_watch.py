@@ -42,11 +42,15 @@ class Engine:
 
     def __init__(self):
         self.node = Node()
+        self.padding_bytes = 0
 
     def health(self):
         kv = self.node.ledger
         return EngineHealth(
-            kv_total_bytes=KV, resident_bytes=SCALE * kv.held_bytes, evictable_bytes=SCALE * kv.evictable_bytes
+            kv_total_bytes=KV,
+            resident_bytes=SCALE * kv.held_bytes,
+            evictable_bytes=SCALE * kv.evictable_bytes,
+            padding_bytes=self.padding_bytes,
         )
 
     def set_ceiling(self, ceiling):
@@ -174,3 +178,11 @@ async def test_a_kill_lowers_the_budget_for_a_while_and_is_reported(monkeypatch)
         assert "ran out of memory and killed" in machine.watch.warnings[0]
         await trio.sleep(KILL_RECOVERY_S)
         assert (machine.memory.ram_bytes, machine.watch.warnings, machine.watch.report().oom_kills) == (TOTAL, [], 1)
+
+
+@virtual
+async def test_the_minimum_charges_of_short_chats_do_not_count_as_memory(monkeypatch):
+    async with running(monkeypatch) as machine:
+        charged_mb = machine.watch.report().caches_mb
+        machine.engine.padding_bytes = 1000 * MB
+        assert machine.watch.report().caches_mb == charged_mb - 1000

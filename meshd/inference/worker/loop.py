@@ -353,12 +353,15 @@ class Loop:
         # Return freed memory to the OS now, because another engine on this node may allocate it immediately.
         if held_bytes < vitals.kv_held - _TRIM_BYTES:
             system.trim_heap()
+        unfilled_bytes = self._sessions.unfilled_bytes
+        if held_bytes != vitals.kv_held:  # Counting the pool's blocks is too slow for every token.
+            vitals.padding = self._ledger.padding_bytes(unfilled_bytes)
         vitals.kv_held = held_bytes
         vitals.kv_kept = self._ledger.kept_bytes
         vitals.shed = self._pool.shed_bytes if self._pool else 0
         vitals.forced_shed = min(vitals.shed, self._ledger.forced_shed_bytes)
         weights_bytes = self._pool.extra_weights_bytes if self._pool else 0
-        vitals.resident = held_bytes - self._sessions.unfilled_bytes + weights_bytes
+        vitals.resident = held_bytes - unfilled_bytes + weights_bytes
         vitals.evictable = self._ledger.evictable_bytes + max(0, weights_bytes)
         if self._copies and (file := self._copies.file):
             vitals.spilled = file.size_bytes

@@ -193,6 +193,11 @@ class PooledStage(Protocol):
         ...
 
     @property
+    def pool_bytes(self) -> int:
+        """The bytes that are allocated for sessions and cached prompts."""
+        ...
+
+    @property
     def fixed_bytes(self) -> int:
         """The bytes of the KV budget that recurrent states take, however small the pool is."""
         ...

@@ -69,6 +69,7 @@ class Pool:
 
     blocks = None
     after_resize = None
+    pool_bytes = BUDGET
     fixed_bytes = 0
     checkpoint_bytes = 0
     checkpoint_places = None

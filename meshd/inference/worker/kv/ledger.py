@@ -179,6 +179,12 @@ class KvLedger:
         """The memory that would be freed if only the running sessions stayed."""
         return max(0, self._charged_bytes - self._sessions_bytes)
 
+    def padding_bytes(self, unfilled_bytes: int) -> int:
+        """Return how much of the charges is neither allocated nor among the sessions' ``unfilled_bytes``."""
+        if self._stage is None:
+            return 0
+        return max(0, self._charged_bytes - self.total(*COPIES) - unfilled_bytes - self._stage.pool_bytes)
+
     @property
     def forced_shed_bytes(self) -> int:
         """The weights that the stage must shed for the `ceiling`, beyond those that it sheds for its limit."""
