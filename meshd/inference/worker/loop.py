@@ -412,6 +412,8 @@ class Loop:
                     self._answers.reply(call.number, cast(PairingStage, self._stage).pair(call.message))
                 case kind:
                     raise PeerError(f"an engine worker does not know {kind!r}")
+        except EOFError:
+            raise
         except Exception as error:  # noqa: BLE001  # A failed call must not affect the others.
             self._fail(call.number, error)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -25,6 +26,7 @@ from meshd.inference.worker.calls.link import Withdrawn
 from meshd.inference.worker.kv.sessions import SESSION_TIMEOUT_S
 from meshd.inference.worker.rows import residual_untrusted
 from meshd.links.interface import Message
+from meshd.planning.live_memory import Ceiling
 from meshd.vocabulary import LayerRange, SessionId
 from tests.inference.worker.counting_stage import (
     FRONT,
@@ -440,6 +442,15 @@ def test_nobody_runs_ahead_of_a_session_that_guesses():
     ask_step(bench, "b", 1, [1])
     bench.turns(2)
     assert bench.stage.batches[2:] == [[2, 1]]
+
+
+def test_a_daemon_that_disconnects_during_an_adjustment_ends_the_loop(monkeypatch):
+    bench = Bench()
+    bench.ask(messages.SetCeiling(Ceiling(0, 0)).message())
+    monkeypatch.setattr(bench.loop, "_report", Mock(side_effect=EOFError))
+    with pytest.raises(EOFError):
+        bench.turns()
+    assert not bench.desk.errors
 
 
 def test_a_step_that_fails_ahead_fails_only_the_run_that_asks_for_it():
