@@ -76,6 +76,7 @@ class HeldLayers(Struct, frozen=True):
     windows: bool = False  # This is True if results do not depend on how tokens are batched.
     kv_tokens: int = 0  # This is the KV cache capacity (`EngineInfo.kv_tokens`).
     row_bytes: int = 0  # This is the maximum size of one token's hidden state.
+    is_needed: bool = False  # This is True for a spare whose layers no node has in memory (`EngineInfo.needed`).
 
 
 class LoggedRows(Struct, frozen=True):
@@ -279,6 +280,7 @@ class HopTable:
             case Transcribe() if state is None:
                 self._expect(message, source)
             case Ask():
+                self._note_left_spares(message, now)
                 effects = list(self._answer(message, state, source))
             case End() if state is None or source == state.entry:
                 self._expected.pop((message.session, source), None)
@@ -629,6 +631,17 @@ class HopTable:
         states = [self._sessions[session] for session in (job.session, *holders)]
         is_local = all(hop.runs_only_here for state in states for hop in state.hops.values())
         return isinstance(job, TakeOver) and is_local and not states[0].has_rows
+
+    def _note_left_spares(self, ask: Ask, now: float) -> None:
+        """Mark a session's stages on unneeded spares as unused, once it has a newer attempt.
+
+        That attempt's steps may wait at another node, behind a request that in turn waits for these spares' memory.
+        """
+        state = self._sessions.get(ask.session)
+        for hop in state.hops.values() if state else ():
+            spare = self.spares.get(hop.stage.generation)
+            if spare is not None and not spare.is_needed and hop.attempt < ask.attempt:
+                hop.unused_since = min(hop.unused_since, now)
 
     def _vacate_unused_spares(self, before: float) -> list[Effect]:
         """End the stages on spares that have been off their routes since ``before``, which returns the spares' memory.

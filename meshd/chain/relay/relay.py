@@ -344,7 +344,9 @@ class Relay:
 def _held_by(engine: Engine) -> HeldLayers:
     info = engine.info
     row_bytes = 4 * info.spec.hidden_size  # A float32 value takes four bytes.
-    return HeldLayers(info.spec.digest, info.layers, info.generation, info.deterministic, info.kv_tokens, row_bytes)
+    return HeldLayers(
+        info.spec.digest, info.layers, info.generation, info.deterministic, info.kv_tokens, row_bytes, info.needed
+    )
 
 
 def _outcome_of_error(error: MeshdError) -> Missing | RunFailed:

@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from meshd.chain.effects import Compute, Forget, ReadLog, Send
+from meshd.chain.effects import Compute, Forget, ReadLog, Send, Vacate
 from meshd.chain.effects import HopEffect as Effect
 from meshd.chain.messages import Ask, End, Fill, LossReason, Lost, Need, Open, Phase, Progress, Reply, Step
 from meshd.chain.relay.hop import FILL_ROWS, NEED_BYTES, NEED_RETRY_S
@@ -116,6 +116,21 @@ def test_a_spare_stops_its_work_when_an_attempt_goes_without_it() -> None:
     assert table.receive(changed(on_disk, seq=2, start=3), B, 0.0) == []
     compute(table.receive(changed(STEP, attempt=2, seq=3), A, 0.1))
     assert table.settle(running, Ran(), 0.2) == []
+
+
+@pytest.mark.parametrize(
+    ("attempt", "is_needed", "is_vacated"), [(2, False, True), (1, False, False), (2, True, False)]
+)
+def test_a_long_chat_gets_the_memory_of_a_spare_whose_session_waits_on_another_route(attempt, is_needed, is_vacated):
+    table = HopTable(B)
+    last = LayerRange(8, 12)
+    table.held = HeldLayers("d", MIDDLE, 7, kv_tokens=STEP.reserve_tokens - 1)
+    table.spares = {FIRST_SPARE_GENERATION: HeldLayers("d", last, FIRST_SPARE_GENERATION, is_needed=is_needed)}
+    on_disk = changed(STEP, route=(Hop(B, last, FIRST_SPARE_GENERATION),), origin=MIDDLE, prompt_len=9, emit=0)
+    table.settle(compute(table.receive(on_disk, B, 0.0)), Ran(), 0.0)
+    table.receive(Ask(SESSION, attempt, 1), ENTRY, 0.1)
+    effects = table.receive(changed(STEP, session=SessionId("f" * 32)), A, 0.2)
+    assert (Vacate(SESSION, FIRST_SPARE_GENERATION) in effects) == is_vacated
 
 
 def test_missing_rows_are_asked_for_computed_and_kept() -> None:
