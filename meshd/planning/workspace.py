@@ -50,19 +50,25 @@ class PassShape:
     score_bytes: int
     has_indexer: bool = False
 
+    def activation_bytes(self, rows: int) -> int:
+        return rows * WORKING_ROWS * self.row_bytes
+
     def batch_bytes(self, rows: int) -> int:
         pairs = max(self.block_rows * self.tokens, min(rows * self.tokens, MAX_INDEXER_PAIRS)) * self.has_indexer
-        return rows * WORKING_ROWS * self.row_bytes + pairs * _INDEXER_PAIR_BYTES
+        return self.activation_bytes(rows) + pairs * _INDEXER_PAIR_BYTES
 
 
 def plan_workspace(shape: PassShape, kv_bytes: int) -> Workspace:
-    """Return the workspace of an engine with a KV budget of ``kv_bytes``."""
+    """Return the workspace of an engine with a KV budget of ``kv_bytes``.
+
+    An indexer's memory is added to the allowance. Only deep batches need it, and those shrink anyway.
+    """
     allowed_bytes = FREE_WORKSPACE_BYTES + kv_bytes // _KV_DIVISOR
     least_bytes = shape.threads * _THREAD_BYTES
     untiled_bytes = least_bytes + shape.score_bytes * shape.tokens
     # Small batches slow every prefill, and tiling only a deep one, so the batch has the larger claim.
     for_batch = allowed_bytes - min(untiled_bytes, allowed_bytes // 4)
     sizes = range(shape.best_rows, shape.block_rows, -shape.block_rows)
-    rows = next((rows for rows in sizes if shape.batch_bytes(rows) <= for_batch), shape.block_rows)
-    attention_bytes = max(least_bytes, min(untiled_bytes, allowed_bytes - shape.batch_bytes(rows)))
+    rows = next((rows for rows in sizes if shape.activation_bytes(rows) <= for_batch), shape.block_rows)
+    attention_bytes = max(least_bytes, min(untiled_bytes, allowed_bytes - shape.activation_bytes(rows)))
     return Workspace(rows, attention_bytes, shape.batch_bytes(rows) + attention_bytes)

@@ -1,5 +1,7 @@
 """How ceilings and the capacity follow the machine's memory."""
 
+from dataclasses import replace
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -96,3 +98,10 @@ def test_the_workspace_costs_less_than_a_tenth_of_the_context(width, tokens, thr
     assert planned.size_bytes - FREE_WORKSPACE_BYTES <= kv_bytes / 10
     assert planned.rows in (64, 128, 192, 256)
     assert planned.rows == 256 or width > 2048
+
+
+def test_an_indexer_is_reserved_for_but_does_not_shrink_shallow_batches():
+    shape = PassShape(row_bytes=8192, tokens=1 << 20, best_rows=256, block_rows=64, threads=4, score_bytes=1000)
+    dense, sparse = (plan_workspace(replace(shape, has_indexer=each), GB) for each in (False, True))
+    assert (sparse.rows, sparse.attention_bytes) == (256, dense.attention_bytes)
+    assert sparse.size_bytes > dense.size_bytes + 600 * MB

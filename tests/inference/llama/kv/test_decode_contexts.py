@@ -134,7 +134,7 @@ def test_without_memory_for_more_contexts_the_chats_take_turns(stage, truth, cha
 
 def test_prefill_batches_shrink_with_depth_and_draft_tokens_share_a_pass(stage):
     chat = Chat(stage, 768)
-    with spy(LlamaStage, "_run") as run, patch.object(stage_module, "_MAX_PREFILL_PAIRS", 256 * 256):
+    with spy(LlamaStage, "_run") as run, patch.object(stage_module, "MAX_INDEXER_PAIRS", 256 * 256):
         chat.prefill(chat.prompt)
         chat.verify(3)
     assert [call.args[2][0].n for call in run.call_args_list] == [256, 256, 128, 64, 64, 4]
