@@ -54,6 +54,7 @@ class Schedule:
         self.calm = calm
         self.warm = warm
         self.prompts: list[tuple[int, ...]] = []
+        self.entry_pauses: list[tuple[float, float]] = []
         room, third = self.room, LAYERS // 3
         room.add(1, self.rng.choice([LayerRange(0, third), LayerRange(0, 2 * third)]))
         room.add(2, LayerRange(third, 2 * third))
@@ -82,7 +83,7 @@ class Schedule:
         while any(not one.over for one in sessions):
             self.room.run(lambda: all(one.over for one in sessions), self.rng.choice([0.0, 0.002, 0.01, 0.05, 0.5]))
             for one in sessions:
-                assert one.over or self.room.now <= one.began + one.deadline_s + 1.0, "past its deadline"
+                assert one.over or self.room.now <= self._due(one) + 1.0, "past its deadline"
             if self.tally.faults < faults or self.rng.random() < 0.05:
                 self._fault(sessions)
             elif self.room.now > max(one.began for one in sessions) + 5.0:
@@ -206,8 +207,10 @@ class Schedule:
         self.room.note("SLOW", number, self._node(number).step_s)
 
     def _pause_entry(self, number: int, sessions: list[Running]) -> None:
+        began = self.room.now
         self.room.freeze(ENTRY)
         self.room.run(lambda: False, self.rng.choice([0.1, 2.5]))
+        self.entry_pauses.append((began, self.room.now))
         self.room.thaw(ENTRY)
 
     def _cancel(self, number: int, sessions: list[Running]) -> None:
@@ -238,11 +241,16 @@ class Schedule:
             self._node(number).draining, self._node(number).step_s = False, 0.002
         self.room.publish()
 
+    def _due(self, one: Running) -> float:
+        """Return a request's deadline or, if its entry node was frozen at that time, the end of that pause."""
+        deadline = one.began + one.deadline_s
+        return next((ended for began, ended in self.entry_pauses if began <= deadline <= ended), deadline)
+
     def _judge(self, one: Running) -> None:
         got, want = one.tokens, one.want
         assert got == want[: len(got)], f"wrong token at {next(i for i, t in enumerate(got) if t != want[i])}"
         assert one.ended is not None
-        assert one.ended <= one.began + one.deadline_s + 1.0, "ended past its deadline"
+        assert one.ended <= self._due(one) + 1.0, "ended past its deadline"
         self.tally.recoveries += len(one.core.recoveries)
         self.tally.cached += one.core.cached
         self.tally.accepted += one.core.pipeline.accepted
