@@ -439,10 +439,11 @@ class Progress(_OfAttempt, frozen=True):
 
     ``tick`` changes whenever its engine computes for any session, and is 0 if unknown. ``backlog`` counts other
     sessions' prefill tokens on that node. ``frozen`` is `EngineHealth.frozen` of the hop's in-memory engine.
+    ``awaits_restore`` means that the hop has the session's replicated KV cache, and waits for the memory to restore it.
     """
 
     KIND = "chain.progress"
-    SPARSE = ("tick", "backlog", "frozen")
+    SPARSE = ("tick", "backlog", "frozen", "awaits_restore")
 
     seq: Count
     layers: LayerRange
@@ -451,6 +452,7 @@ class Progress(_OfAttempt, frozen=True):
     tick: Count = 0
     backlog: Count = 0
     frozen: bool = False
+    awaits_restore: bool = False
 
 
 class End(_OfAttempt, frozen=True):

@@ -25,7 +25,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from enum import Enum, auto
 from typing import Final
 
@@ -219,6 +219,11 @@ class HopTable:
 
     def __iter__(self) -> Iterator[HopSession]:
         return (hop for state in self._sessions.values() for hop in state.hops.values())
+
+    @property
+    def sessions(self) -> Container[SessionId]:
+        """The sessions on this node, including those that were preempted and have no hop."""
+        return self._sessions.keys()
 
     def hop(self, session: SessionId, layers: LayerRange) -> HopSession | None:
         """Return a session's hop for ``layers``, or None until a step has reached it."""
@@ -751,7 +756,8 @@ class HopTable:
             if hop.layers in waiting:
                 # Keep ``tick`` changing while the step waits for memory, so that the entry node does not see a stall.
                 # The wait is bounded, because the sessions ahead in the queue have their own timeouts.
-                progress = structs.replace(progress, phase=Phase.QUEUED, tick=self.engine_tick + self._queue.turns)
+                tick = self.engine_tick + self._queue.turns
+                progress = structs.replace(progress, phase=Phase.QUEUED, tick=tick, awaits_restore=hop.takes_over)
             yield Send(source, progress)
 
     def _ignore_until(self, session: SessionId, attempt: int) -> None:

@@ -6,7 +6,7 @@ The engine holds the data and may evict it at any time, so an entry is only a hi
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -15,8 +15,10 @@ from meshd.chain.transcript import Transcript
 from meshd.directory import Directory
 from meshd.vocabulary import LayerRange, NodeId, SessionId
 
-# The catalogue keeps records for at most this many sessions whose replication has finished.
+# The catalogue keeps records for at most this many sessions whose replication has finished, and that do not run here.
 MAX_ENDED_SESSIONS: Final = 64
+# A replicated KV cache is kept at least this long after its stream closes, because a failover or resume may follow.
+MIN_RETENTION_S: Final = 60.0
 
 
 @dataclass(slots=True)
@@ -32,6 +34,7 @@ class CopyRecord:
     sources: dict[NodeId, str] = field(default_factory=dict)
     writers: int = 0
     until: float = math.inf
+    closed_at: float = -math.inf  # The last replication stream closed at this time.
 
     def have(self, layers: LayerRange) -> int:
         """Return the number of token positions that are cached for every layer in ``layers``."""
@@ -56,11 +59,20 @@ class CopyRecord:
 class Catalog(dict[SessionId, CopyRecord]):
     """The index of the KV state that this node keeps: a `CopyRecord` for each session, oldest first."""
 
-    def expire(self, now: float, directory: Directory) -> list[SessionId]:
-        """Remove and return the sessions that have expired, exceed the limit, or came from a rejected node."""
-        ended = [one.session for one in self.values() if not one.writers]
-        surplus = ended[:-MAX_ENDED_SESSIONS]
-        expired = [one.session for one in self.values() if now >= one.until]
+    def expire(self, now: float, directory: Directory, running: Container[SessionId] = ()) -> list[SessionId]:
+        """Remove and return the sessions that have expired, exceed the limit, or came from a rejected node.
+
+        The sessions that are ``running`` on this node may be waiting for memory, and keep their records. Beyond the
+        limit, the oldest go first, and then the shortest of those that a failover may still need.
+        """
+
+        def value(one: CopyRecord) -> tuple[int, float]:
+            may_fail_over = now < one.closed_at + MIN_RETENTION_S
+            return max(one.parts.values(), default=0) if may_fail_over else -1, one.closed_at
+
+        ended = [one for one in self.values() if not (one.writers or one.session in running)]
+        surplus = [one.session for one in sorted(ended, key=value)[:-MAX_ENDED_SESSIONS]]
+        expired = [one.session for one in ended if now >= one.until]
         rejected = {node for node, member in directory.members.items() if member.admitted is False}
         distrusted = [one.session for one in self.values() if not rejected.isdisjoint(one.sources)]
         gone = list(dict.fromkeys([*surplus, *expired, *distrusted]))

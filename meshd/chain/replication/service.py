@@ -161,7 +161,7 @@ class CopyService:
 
         This runs whenever the member list is published, which is at least once a second.
         """
-        for session in self.standby.catalog.expire(trio.current_time(), self._roster.directory):
+        for session in self.standby.catalog.expire(trio.current_time(), self._roster.directory, self._hops.sessions):
             for engine in self._copying_engines():
                 engine.end_copy(session, keep=False)
 

@@ -10,7 +10,7 @@ from typing import Final
 
 import trio
 
-from meshd.chain.replication.catalog import Catalog, CopyRecord, matches
+from meshd.chain.replication.catalog import MIN_RETENTION_S, Catalog, CopyRecord, matches
 from meshd.chain.replication.messages import Ack, CopyOffer, Fragment
 from meshd.chain.replication.settings import CopySettings
 from meshd.chain.steps import WINDOW_ROWS
@@ -23,8 +23,6 @@ from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import MB, NodeId, SessionId
 
 STREAM_IDLE_TIMEOUT_S: Final = 120.0
-# A replicated KV cache is kept at least this long after its stream closes, because a failover or resume may follow.
-MIN_RETENTION_S: Final = 60.0
 # A standby accepts at most this many concurrent KV replication streams.
 MAX_STREAMS: Final = 256
 # All streams together may buffer at most this many bytes of partly received KV cache chunks.
@@ -122,7 +120,8 @@ class Standby:
             if not holding.writers:
                 reused = holding.transcript.chat or holding.transcript.prompt_len >= BLOCK_TOKENS
                 keep_s = self._settings.keep_s if reused else 0.0
-                holding.until = trio.current_time() + max(MIN_RETENTION_S, keep_s)
+                holding.closed_at = trio.current_time()
+                holding.until = holding.closed_at + max(MIN_RETENTION_S, keep_s)
             self._writers -= Counter([copy])
             if copy not in self._writers:
                 engine.end_copy(offer.session, keep=offer.session in self.catalog)
