@@ -768,7 +768,10 @@ class Session:
             return []  # The stage is waiting for missing inputs, and will request them again by itself.
         if phase in (Phase.UNSEEN, Phase.NEEDING):
             return self._bridge(self._rerouter.blame(before, hop), now)
-        return self._hedge({hop.node_id}, "slow", now) or self._resend_earlier(now)
+        report = current.reports.get((hop.node_id, hop.layers))
+        # A restore is worth waiting for, because any other replica would recompute the whole conversation.
+        hedge = [] if report and report.awaits_restore else self._hedge({hop.node_id}, "slow", now)
+        return hedge or self._resend_earlier(now)
 
     def _resend_earlier(self, now: float) -> list[Effect]:
         """Resend an earlier attempt whose step was lost, once its hedge has been stalled for half of the available time.

@@ -209,3 +209,19 @@ def test_an_overloaded_entry_node_still_sees_that_a_queue_moves():
 
 def test_an_overloaded_entry_node_still_resends_a_lost_step():
     assert poll_late(Entry(), Phase.UNSEEN, until=10)
+
+
+@pytest.mark.parametrize("awaits_restore", [False, True])
+def test_a_chat_that_waits_for_the_memory_to_be_restored_is_not_recomputed_elsewhere(awaits_restore):
+    entry = Entry()
+    (step,) = (
+        effect.message for effect in entry.effects if isinstance(effect, Send) and isinstance(effect.message, Step)
+    )
+    hedges = []
+    while (now := entry.core.deadline()) < 10:
+        waiting = Progress(step.session, *step.key, FIRST, Phase.QUEUED, 0, awaits_restore=awaits_restore)
+        entry.core.receive(waiting, A1, now)
+        for node in (A2, B1, B2):
+            entry.core.heard(node, now)
+        hedges += [effect for effect in entry.core.tick(now) if isinstance(effect, Failover)]
+    assert bool(hedges) != awaits_restore
