@@ -391,7 +391,7 @@ CAPABILITY_VERSION: Final = 6
 * Level 4 adds sliding penalty windows (`Offer.supports_penalty_window`) and control tokens in grammars (`Offer.reads_markup`).
 * Level 5 adds prefill announcements (`Offer.shares_prefills`), merging of stages (`Offer.merges_hops`) and KV cache
   types (`Offer.has_kv_types`).
-* Level 6 adds lazy grammars for tool calls (`Offer.checks_calls`).
+* Level 6 adds lazy grammars for tool calls (`Offer.checks_calls`), and waiting for a slot (`Offer.defers_sessions`).
 """
 
 
@@ -517,6 +517,11 @@ class Offer:
     @property
     def checks_calls(self) -> bool:
         """Whether the node applies `Constraint.lazy_grammar` when it runs the last pipeline stage."""
+        return self.capability_version >= 6
+
+    @property
+    def defers_sessions(self) -> bool:
+        """Whether the node tells requests beyond its default session limit to wait, instead of refusing them."""
         return self.capability_version >= 6
 
     @property

@@ -213,3 +213,29 @@ def test_an_idle_model_announces_its_plan_and_a_released_node_a_fifth_of_its_cap
             assert entry.context_length(spec()) == (1 << 20) // holding(1, WHOLE)
 
     run(main)
+
+
+@pytest.mark.parametrize("is_older", [True, False], ids=["an older node's default", "a limit that was set"])
+def test_requests_wait_for_the_slots_of_a_stage_that_cannot_tell_them_to(is_older):
+    async def main():
+        async with open_room() as room:
+            room.max_sessions = 2
+            stage = await room.add(1, WHOLE, step_ms=200.0)
+            await room.add(2, None)
+            stage.capability_version -= is_older
+            room.publish()
+            refused = []
+
+            async def client(number):
+                try:
+                    out = await room.ask(2, GenerationRequest(prompt_of(number, 4), 20))
+                    assert out.tokens == reference(prompt_of(number, 4), 20, LAYERS)
+                except Busy:
+                    refused.append(number)
+
+            async with trio.open_nursery() as clients:
+                for number in range(3):
+                    clients.start_soon(client, number)
+            assert len(refused) == (not is_older)
+
+    run(main)

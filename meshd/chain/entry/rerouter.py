@@ -271,7 +271,10 @@ class Rerouter:
         if self._passing or (may_pass and now + SLOT_WAIT_S < self._stalled_at):
             self._refused_for_s = 0.0
         until = now + SLOT_WAIT_S - self._refused_for_s
-        if steps.begun and shortage is None:
+        # An older node refuses a request beyond its limit, where a newer one would tell it to wait.
+        members = filter(None, map(self._replicas.member, bad))
+        may_queue = steps.begun or not all(member.advert.offer.defers_sessions for member in members)
+        if may_queue and shortage is None:
             until = min(self._stalled_at, until + self._clock.stall_s)
         again_s = RETRY_S if self._passing and not steps.queues else SLOT_RETRY_S
         steps.queues = True
