@@ -15,7 +15,7 @@ from meshd.vocabulary import MB
 
 # The headroom of an automatic capacity covers this much workspace. Any more is taken from the KV cache.
 FREE_WORKSPACE_BYTES: Final = HEADROOM_MB // 2 * MB
-_KV_DIVISOR: Final = 12  # The workspace may take the KV budget divided by this number.
+_KV_DIVISOR: Final = 10  # The workspace may take the KV budget divided by this number.
 # With sparse attention, a prefill batch shrinks towards one block so that its tokens times the cached tokens stay below
 # this number.
 MAX_INDEXER_PAIRS: Final = 1 << 24
