@@ -8,6 +8,7 @@ bytes.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -24,6 +25,10 @@ from meshd.vocabulary import MB
 WAIT_S: Final = 90.0
 # Memory is kept free this long for a refused buffer, so that the client's retry succeeds.
 _RETRY_WINDOW_S: Final = 10.0
+_SHORTAGE_GAP_S: Final = 5.0  # A request that waits for KV cache memory asks more often than this.
+_SILENT_WAIT_S: Final = 2.0  # Evicting cached chats takes less than this, so only a longer wait is logged.
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -49,6 +54,8 @@ class MemoryLedger:
         self._helper_bytes = 0
         self._buffer_bytes = 0  # Buffers have taken this much since the last measurement.
         self._refused = -math.inf, 0  # This is the time and the size of the last refused buffer.
+        # These are the first and the latest time of a series of conversations that the machine had no memory for.
+        self._short_since = self._short_at = -math.inf
         self._measured = trio.Event()
 
     def measured(self, free_bytes: float, *, evictable_bytes: int = 0, helper_bytes: int = 0) -> None:
@@ -81,6 +88,19 @@ class MemoryLedger:
     def fits(self, need: MemoryNeed) -> bool:
         return need.size_bytes <= self._free_bytes - self.owed_bytes
 
+    def awaits_memory(self, kv_bytes: int) -> bool:
+        """Return whether a conversation should wait because other programs have taken the memory for its ``kv_bytes``.
+
+        Calls in quick succession count as one shortage, for which no conversation waits longer than `WAIT_S`.
+        """
+        if kv_bytes <= self.obtainable_bytes:
+            return False
+        now = trio.current_time()
+        if now > self._short_at + _SHORTAGE_GAP_S:
+            self._short_since = now
+        self._short_at = now
+        return now < self._short_since + WAIT_S
+
     @asynccontextmanager
     async def reserve(self, need: MemoryNeed) -> AsyncIterator[None]:
         """Wait for memory, and keep it reserved for the duration of the block. Raises Busy."""
@@ -97,13 +117,19 @@ class MemoryLedger:
         self.waiting.append(need)
         try:
             with trio.fail_after(WAIT_S):
-                while not self.fits(need):
-                    self.wanted.set()
-                    await self._measured.wait()
+                with trio.move_on_after(_SILENT_WAIT_S):
+                    return await self._until_it_fits(need)
+                _log.warning("%s waits for %d MB of memory", need.what, math.ceil(need.size_bytes / MB))
+                await self._until_it_fits(need)
         except trio.TooSlowError:
             raise self._refusal(need) from None
         finally:
             self.waiting.remove(need)
+
+    async def _until_it_fits(self, need: MemoryNeed) -> None:
+        while not self.fits(need):
+            self.wanted.set()
+            await self._measured.wait()
 
     async def refresh(self) -> None:
         """Wait for a new measurement, if anything measures."""

@@ -1,26 +1,37 @@
 """Refuses each of a node's reservations in turn, with the real helper processes."""
 
 import base64
+import io
 import json
+from unittest.mock import MagicMock
 
 import pytest
 import trio
+from PIL import Image
+from trio.testing import wait_all_tasks_blocked
 
 from meshd import memory_ledger
 from meshd.api.attachments.pdf_service import PdfService
 from meshd.api.http.budget import MemoryBudget
 from meshd.background import BackgroundScheduler
+from meshd.chain.vision.service import VisionService
 from meshd.config import Config
 from meshd.errors import MeshdError, ModelRefused
 from meshd.hosting import model
-from meshd.inference.text.client import GrammarCompiler
+from meshd.hosting.replica.load_stage import StageLoader
+from meshd.hosting.replica.placement import Placement
+from meshd.inference.text.client import GrammarCompiler, TextEngine
 from meshd.inference.text.grammar import AnswerGrammar, Subgrammar
-from meshd.memory_ledger import LEDGER, MemoryLedger
+from meshd.memory_ledger import LEDGER, MemoryLedger, MemoryNeed
+from meshd.models.hash_model import parse_hash_model
+from meshd.models.storage.store import LocalModel
 from meshd.models.trial_launcher import TrialJob, run_trial
 from meshd.vocabulary import MB
 from tests.api.attachments.pdfs import pdf
+from tests.chain.replication.rooms import virtual
+from tests.inference.text.tokenizers_on_disk import byte_level
 
-WORKS = ("pdf", "grammar", "pull", "trial run", "body")
+WORKS = ("pdf", "grammar", "long text", "image", "load", "pull", "trial run", "body")
 GRAMMAR = AnswerGrammar("start: @part0", (Subgrammar("regex", "a+", "response_format"),))
 
 
@@ -30,19 +41,13 @@ class RefusingLedger(MemoryLedger):
     def __init__(self, number, times):
         super().__init__()
         self._number = number
-        self._asked = 0
+        self._asked = []
         self.times = times
 
-    async def wait_for(self, need):
-        self._asked += 1
-        await super().wait_for(need)
-
-    def take_buffer(self, what, size_bytes):
-        self._asked += 1
-        super().take_buffer(what, size_bytes)
-
-    def fits(self, _need):
-        is_refused = self._asked == self._number + 1 and self.times > 0
+    def fits(self, need):
+        if need not in self._asked:
+            self._asked.append(need)
+        is_refused = self._asked.index(need) == self._number and self.times > 0
         self.times -= is_refused
         return not is_refused
 
@@ -63,6 +68,28 @@ async def errors_of_all(folder, ledger):
         with budget.share("", 20 * MB):
             await trio.lowlevel.checkpoint()
 
+    async def decode_image():
+        image = io.BytesIO()
+        Image.new("RGB", (8, 8)).save(image, "PNG")
+        vision = VisionService(*(MagicMock(),) * 3, served=MagicMock(), threads=1, keep_s=0, log_line=print)
+        async with trio.open_nursery() as running:
+            running.start_soon(vision.run)
+            await wait_all_tasks_blocked()
+            try:
+                await vision._decode(image.getvalue())
+                return
+            except MeshdError as error:
+                refusal = error
+            finally:
+                running.cancel_scope.cancel()
+        raise refusal
+
+    async def load():
+        local = LocalModel(parse_hash_model("hash:2").spec)
+        placement = Placement(capacity_mb=1000, offer=MagicMock())
+        parts = dict.fromkeys(("weights", "integrity", "roster", "kv_bytes", "kv"))
+        await StageLoader(Config(), local, placement, None, **parts)._await_memory(local.spec.whole, print)
+
     LEDGER.set(ledger)
     budget = MemoryBudget(100 * MB, "memory")
     background = BackgroundScheduler()
@@ -71,9 +98,14 @@ async def errors_of_all(folder, ledger):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(ledger.run)
         compiler = GrammarCompiler(nursery, print)
+        (tokenizer := folder / "tokenizer").mkdir()
+        text = await TextEngine.start(nursery, byte_level(tokenizer), log=print)
         works = (
             lambda: PdfService().answer("", document, 60),
             lambda: compiler.grammar(GRAMMAR),
+            lambda: text.encode("a word " * 160_000),
+            decode_image,
+            load,
             pull,
             lambda: run_trial(TrialJob(folder), background, print),
             hold_body,
@@ -84,6 +116,7 @@ async def errors_of_all(folder, ledger):
             except (MeshdError, OSError) as error:
                 errors[name] = str(error)
         await compiler.aclose()
+        await text.aclose()
         nursery.cancel_scope.cancel()
     assert (ledger.granted, ledger.waiting, budget.used, background.policy.turns) == ([], [], 0, [])
     return errors
@@ -100,3 +133,15 @@ def test_each_refused_reservation_waits_or_fails_clearly_and_leaks_nothing(tmp_p
     assert list(errors) == ([name] if is_lasting or name == "body" else [])
     assert all("this device is out of memory: " in text for text in errors.values())
     assert is_lasting or not ledger.times
+
+
+@virtual
+async def test_a_long_wait_is_logged_once(caplog):
+    ledger = MemoryLedger()
+    for wait_s in (0.5, 30):
+        ledger.measured(0)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ledger.wait_for, MemoryNeed(f"a job of {wait_s} s", 32 * MB))
+            await trio.sleep(wait_s)
+            ledger.measured(32 * MB)
+    assert caplog.messages == ["a job of 30 s waits for 32 MB of memory"]

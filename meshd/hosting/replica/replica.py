@@ -33,7 +33,7 @@ from meshd.inference.model_kv import ModelKv
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import EngineSupervisor, HandOver, Loader
 from meshd.links.interface import Links
-from meshd.memory_ledger import WAIT_S, ledger
+from meshd.memory_ledger import ledger
 from meshd.models.sizes.kv_budget import tokens_held
 from meshd.models.storage.store import LocalModel
 from meshd.planning.away import stands_aside
@@ -50,7 +50,6 @@ from meshd.vocabulary import LOAD_WAITING, MB, Capability, LayerRange, SessionId
 _RESIZE_TIMEOUT_S: Final = 10.0
 _POLL_S: Final = 0.25  # A load checks at this interval whether other models' responses have finished.
 _MEMORY_RETURN_DELAY_S: Final = 2.0  # The engines regain a draft model's memory within this time after it is unloaded.
-_SHORTAGE_GAP_S: Final = 5.0  # A waiting request asks for memory more often than this.
 # KV cache memory that is reserved for a conversation's failover stays unavailable to draft models for this long,
 # because another turn may follow.
 KV_RESERVATION_S: Final = 3600.0
@@ -67,8 +66,6 @@ class NodeMemory:
     def __init__(self, config: Config, wanted_back: Callable[[], bool] = bool) -> None:
         self.ram_bytes: int | None = None
         self.remeasure: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
-        # These are the first and the latest time of a series of conversations that the machine had no memory for.
-        self._short_since = self._short_at = -math.inf
         self.wanted_back = wanted_back
         self.settings = ElectionSettings.of(config)
         self._replicas: list[Replica] = []
@@ -115,16 +112,9 @@ class NodeMemory:
         """
         now = trio.current_time()
         self._claims[replica, kv_bytes] = now + KV_RESERVATION_S
-        if kv_bytes > ledger().obtainable_bytes and self._is_shortage_recent(now):
+        if ledger().awaits_memory(kv_bytes):
             return True
         return now < self._returned_at + _MEMORY_RETURN_DELAY_S or (self._lent_bytes > 0 and not self.can_lend(0))
-
-    def _is_shortage_recent(self, now: float) -> bool:
-        """Record that the machine lacks the memory for a conversation, and return whether that may still wait for it."""
-        if now > self._short_at + _SHORTAGE_GAP_S:
-            self._short_since = now
-        self._short_at = now
-        return now < self._short_since + WAIT_S
 
     def can_lend(self, more_bytes: int) -> bool:
         """Whether draft models can borrow ``more_bytes`` without taking KV cache that `reclaim` has reserved."""
@@ -160,9 +150,6 @@ class NodeMemory:
             for each in self._replicas
             if each.in_memory
         )
-
-    def measure_with(self, remeasure: Callable[[], Awaitable[None]]) -> None:
-        self.remeasure = remeasure
 
     def set_ram(self, ram_bytes: int) -> None:
         self.ram_bytes = ram_bytes
@@ -317,7 +304,8 @@ class Replica:
         # The last engine's milliseconds per layer, for 1 and for 64 tokens, are kept so that the next plan can balance
         # the layers.
         self._speeds = 0.0, 0.0
-        self._usual = 0, 0  # These are the number of layers and the context of the last engine before any takeover.
+        # These are the layers and the context of the last engine before any takeover.
+        self._usual: tuple[LayerRange | None, int] = None, 0
         self.kv = ModelKv(local.spec, served, local.surveyed_states)
         self._progress = LoadingLog(log)
 
@@ -451,16 +439,20 @@ class Replica:
     def _context_to_keep(self) -> int:
         """Return the context that the room had before this node took over a lost peer's layers, or 0.
 
-        It is kept until the node loads no more layers than before, or another model needs the memory.
+        It is kept until the node has layers that need no more memory than before, or another model needs the memory.
+        Fewer layers can need more, because the first and the last come with other weights.
         """
         layers, tokens = self._usual
-        if max(map(len, self.in_memory)) > layers and (
-            kept := self.kv.kept_tokens or min(tokens, self._served.held_context)
-        ):
+        kept = self.kv.kept_tokens or min(tokens, self._served.held_context)
+        if kept and layers and any(self._is_heavier(each, layers) for each in self.in_memory):
             return kept
         if (engine := self._served.engine) is not None and len(self.in_memory) == 1:
-            self._usual = len(engine.info.layers), self._context_with(self.kv.total_bytes)
+            self._usual = engine.info.layers, self._context_with(self.kv.total_bytes)
         return 0
+
+    def _is_heavier(self, layers: LayerRange, other: LayerRange) -> bool:
+        """Return whether ``layers`` need more memory than ``other``, for each token or for their weights."""
+        return len(layers) > len(other) or self.footprint.size_bytes(layers) > self.footprint.size_bytes(other)
 
     def loses_context(self, kv_bytes: int) -> bool:
         """Return whether the running engine would hold a shorter context if the KV budget fell to ``kv_bytes``."""

@@ -1,13 +1,18 @@
-"""An engine starts once the engines of other models have given up its KV. In virtual time."""
+"""How a replica gets its KV memory, and which context it keeps. In virtual time."""
+
+from dataclasses import replace
+from unittest.mock import MagicMock
 
 import pytest
 import trio
 
 from meshd import config
 from meshd.hosting.replica.placement import Placement
-from meshd.hosting.replica.replica import NodeMemory
+from meshd.hosting.replica.replica import NodeMemory, Replica
 from meshd.models.hash_model import parse_hash_model
+from meshd.models.storage.store import LocalModel
 from meshd.planning.footprint import Footprint
+from meshd.vocabulary import MB, LayerRange
 from tests.chain.replication.rooms import virtual
 
 
@@ -54,3 +59,34 @@ async def test_it_waits_for_a_pass_and_names_the_model_that_is_late(tmp_path, ca
             assert busy.kv_bytes < before
     assert trio.current_time() - began == pytest.approx(waited_s)
     assert [text.startswith("hash:3 loads while hash:2 ") for text in caplog.messages] == [True] * warnings
+
+
+@pytest.mark.parametrize(("taken", "is_kept"), [((2, 8), True), ((0, 4), True), ((1, 5), False), ((3, 8), False)])
+def test_a_survivor_keeps_its_context_if_its_new_layers_need_more_memory(tmp_path, taken, is_kept):
+    spec = parse_hash_model("hash:8").spec
+    with_projector = replace(spec, layer_bytes=(spec.layer_bytes[0] + 200 * MB, *spec.layer_bytes[1:]))
+    settings = config.as_given(["--state-dir", str(tmp_path)])
+    served = MagicMock(held_context=0, context_limit=0)
+    replica = Replica(
+        *(MagicMock(),) * 3,
+        config=settings,
+        local=LocalModel(with_projector),
+        placement=Placement(capacity_mb=1000),
+        served=served,
+        memory=NodeMemory(settings),
+        disk=None,
+        busy=bool,
+        longer_than=set,
+    )
+    replica.election = MagicMock()
+    replica.kv = MagicMock(total_bytes=100 * MB, kept_tokens=0)
+
+    def hold(layers):
+        served.engine.info.layers = layers
+        replica.election.elector.in_memory = [layers]
+        replica.resize(100 * MB, may_defer=False)
+        return replica.kv.keep_context.call_args.args[0]
+
+    assert hold(LayerRange(3, 8)) == 0
+    served.held_context = 2048
+    assert hold(LayerRange(*taken)) == 2048 * is_kept
