@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Iterable
 from typing import Final
 
 import trio
@@ -14,7 +15,7 @@ import trio
 from meshd.eventlog import EventLog
 from meshd.hosting.lifecycle.hosts import HostTable
 from meshd.hosting.replica.replica import NodeMemory
-from meshd.inference.engine import Engine
+from meshd.inference.engine import Engine, EngineHealth
 from meshd.memory_ledger import MemoryLedger
 from meshd.models.sizes.offload import PROCESSOR
 from meshd.planning.live_memory import (
@@ -52,7 +53,7 @@ class MemoryWatch:
     """Keeps the node within the memory that the machine has free. Run it in a nursery."""
 
     def __init__(self, log: EventLog, memory: NodeMemory, hosts: HostTable, ledger: MemoryLedger) -> None:
-        memory.measure_with(self._measure_for_model)
+        memory.remeasure = self._measure_for_model
         self._hosts = hosts
         self._log = log
         self._memory = memory
@@ -94,8 +95,7 @@ class MemoryWatch:
     @property
     def evictable_bytes(self) -> int:
         """The memory of the caches, which other programs get when they need it."""
-        healths = (engine.health() for engine in self._memory.engines)
-        return sum(max(0, health.evictable_bytes - health.padding_bytes) for health in healths)
+        return _evictable_bytes(engine.health() for engine in self._memory.engines)
 
     @property
     def warnings(self) -> list[str]:
@@ -125,7 +125,7 @@ class MemoryWatch:
             helpers_mb=private_bytes[ProcessKind.HELPERS] // MB,
             mapped_mb=self._tree.mapped_bytes // MB,
             sessions_mb=sum(health.kv_used_bytes for health in healths) // MB,
-            caches_mb=self.evictable_bytes // MB,
+            caches_mb=_evictable_bytes(healths) // MB,
             shed_mb=sum(health.shed_bytes for health in healths) // MB,
             workspace_mb=sum(engine.info.workspace_bytes for engine in engines) // MB,
             reserved_mb=sum(each.size_bytes for each in self._ledger.granted) // MB,
@@ -151,9 +151,9 @@ class MemoryWatch:
 
     def _hand_out(self, machine: device.Memory, engines: list[Engine]) -> float:
         """Give the free memory to the ledger and the engines, and return how long that may go unchecked."""
-        uses = list(map(_use_of, engines))
         healths = [engine.health() for engine in engines]
-        evictable_bytes = self.evictable_bytes
+        uses = list(map(_use_of, engines, healths))
+        evictable_bytes = _evictable_bytes(healths)
         offered_bytes = ram_offer(machine)
         spare_bytes = offered_bytes - FLOOR_BYTES - self._withheld_bytes
         self._ledger.measured(
@@ -162,7 +162,9 @@ class MemoryWatch:
             helper_bytes=self._tree.private_bytes[ProcessKind.HELPERS],
         )
         spare_bytes -= self._ledger.owed_bytes
-        others_bytes = machine.total - machine.free - sum(each.resident_bytes - each.padding_bytes for each in healths)
+        others_bytes = (
+            machine.total - machine.free - sum(each.resident_bytes - each.overcharged_bytes for each in healths)
+        )
         growth_bytes = self._growth.see(others_bytes, trio.current_time())
         # macOS offers more than is free, by compressing other programs' memory. Cached chats get none of that.
         margin_bytes = self._margin_bytes(engines) + growth_bytes + offered_bytes - machine.free
@@ -223,8 +225,11 @@ class MemoryWatch:
                 engine.set_ceiling(ceiling)
 
 
-def _use_of(engine: Engine) -> EngineUse:
-    health = engine.health()
+def _evictable_bytes(healths: Iterable[EngineHealth]) -> int:
+    return sum(max(0, health.evictable_bytes - health.overcharged_bytes) for health in healths)
+
+
+def _use_of(engine: Engine, health: EngineHealth) -> EngineUse:
     sheddable_bytes = max(0, engine.info.sheddable_bytes - health.shed_bytes)
     is_on_gpu = any(share.device != PROCESSOR for share in engine.info.placement)
     return EngineUse(health.resident_bytes, health.evictable_bytes, sheddable_bytes, health.sessions > 0, is_on_gpu)

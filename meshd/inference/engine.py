@@ -500,7 +500,7 @@ class EngineHealth:
     # These are the engine's `live_memory.EngineUse`. The first is negative if it has shed more than its KV takes.
     resident_bytes: int = 0
     evictable_bytes: Size = 0
-    padding_bytes: Size = 0  # This much of them takes no memory, because even a short chat has a minimum charge.
+    overcharged_bytes: Size = 0  # This much of them takes no memory, because even a short chat has a minimum charge.
     spill_bytes: Size = 0  # Replicated KV caches take this much disk space.
     spill_warning: str = ""  # This explains why they could not be kept on disk recently, or is empty.
     tokens_per_s: Amount = 0.0

@@ -42,7 +42,7 @@ class Engine:
 
     def __init__(self):
         self.node = Node()
-        self.padding_bytes = 0
+        self.overcharged_bytes = 0
 
     def health(self):
         kv = self.node.ledger
@@ -50,7 +50,7 @@ class Engine:
             kv_total_bytes=KV,
             resident_bytes=SCALE * kv.held_bytes,
             evictable_bytes=SCALE * kv.evictable_bytes,
-            padding_bytes=self.padding_bytes,
+            overcharged_bytes=self.overcharged_bytes,
         )
 
     def set_ceiling(self, ceiling):
@@ -184,5 +184,5 @@ async def test_a_kill_lowers_the_budget_for_a_while_and_is_reported(monkeypatch)
 async def test_the_minimum_charges_of_short_chats_do_not_count_as_memory(monkeypatch):
     async with running(monkeypatch) as machine:
         charged_mb = machine.watch.report().caches_mb
-        machine.engine.padding_bytes = 1000 * MB
+        machine.engine.overcharged_bytes = 1000 * MB
         assert machine.watch.report().caches_mb == charged_mb - 1000

@@ -355,7 +355,7 @@ class Loop:
             system.trim_heap()
         unfilled_bytes = self._sessions.unfilled_bytes
         if held_bytes != vitals.kv_held:  # Counting the pool's blocks is too slow for every token.
-            vitals.padding = self._ledger.padding_bytes(unfilled_bytes)
+            vitals.overcharged = self._ledger.overcharged_bytes(unfilled_bytes)
         vitals.kv_held = held_bytes
         vitals.kv_kept = self._ledger.kept_bytes
         vitals.shed = self._pool.shed_bytes if self._pool else 0

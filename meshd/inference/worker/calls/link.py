@@ -249,7 +249,7 @@ class Vitals:
         self.forced_shed = 0
         self.resident = 0
         self.evictable = 0
-        self.padding = 0
+        self.overcharged = 0
         self.spilled = 0
         self.spill_warning = ""
         self.tokens_per_s = 0.0
@@ -303,7 +303,7 @@ class Vitals:
             forced_shed_bytes=self.forced_shed,
             resident_bytes=self.resident,
             evictable_bytes=self.evictable,
-            padding_bytes=self.padding,
+            overcharged_bytes=self.overcharged,
             spill_bytes=self.spilled,
             spill_warning=self.spill_warning,
             tokens_per_s=self.tokens_per_s,

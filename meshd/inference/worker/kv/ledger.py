@@ -179,7 +179,7 @@ class KvLedger:
         """The memory that would be freed if only the running sessions stayed."""
         return max(0, self._charged_bytes - self._sessions_bytes)
 
-    def padding_bytes(self, unfilled_bytes: int) -> int:
+    def overcharged_bytes(self, unfilled_bytes: int) -> int:
         """Return how much of the charges is neither allocated nor among the sessions' ``unfilled_bytes``."""
         if self._stage is None:
             return 0
