@@ -27,6 +27,7 @@ class Circumstances:
     context: int
     disturbances: list[str] = field(default_factory=list)
     surviving_context: float = math.inf  # The room had stated that chats up to this length survive a failure.
+    has_release_taken_over: bool = False  # A released node still lacks the context that it gave up for an earlier loss.
     # These describe the device of the step's first loss, just before that loss.
     replication_lag: int = 0
     was_prefilling: bool = False
@@ -58,7 +59,8 @@ def judge_response(request, response, expected, circumstances):
         return Violation("false 400", f"{received}: {response.error}") if fits else None
     if response.error:
         is_clear = response.status in (200, 502, 503)
-        is_too_long = circumstances.losses and request.tokens > circumstances.surviving_context
+        has_lost_memory = circumstances.losses or circumstances.has_release_taken_over
+        is_too_long = has_lost_memory and request.tokens > circumstances.surviving_context
         is_allowed = is_clear and (circumstances.exceeds_promise or is_too_long)
         return None if is_allowed else Violation("lost response", f"{received}, and {response.status} {response.error}")
     if (response.text, response.finish) != (expected.text, expected.finish) and (fits or not response.finish):

@@ -139,6 +139,7 @@ class Runner:
         self._models |= {each.request.body["model"] for each in others}
         player = StepPlayer(self._home, self._ours, self._context, self._note)
         self._disturbances = player.circumstances.disturbances
+        player.circumstances.has_release_taken_over = self._has_release_taken_over()
         player.circumstances.surviving_context = checks.hive_of(self._ours[0]).get("context_after_failure", 0)
         try:
             for exchange in (first, *others):
@@ -216,7 +217,9 @@ class Runner:
     def _heal(self):
         self._require("healing", partial(checks.unhealed, self._home))
         self._require("release", partial(checks.busy, self._home))
-        if self._models == {CHAT}:
+        if self._has_release_taken_over():
+            self._note("the released neighbour has given up context for a lost node's layers")
+        elif self._models == {CHAT}:
             self._expect("healing", partial(checks.lost_context, self._home, self._context))
         if displaced := checks.displaced_spares(self._home):
             self._report(Violation("no spare", displaced))
@@ -224,6 +227,9 @@ class Runner:
         hive = checks.hive_of(self._ours[0])
         contexts = f"a context of {self._context}, of which {hive.get('context_after_failure')} survive a failure"
         self._note(f"healthy with the stages {hive['stages']} and {contexts}")
+
+    def _has_release_taken_over(self):
+        return any(checks.has_taken_over(device) for device in self._home.devices if device not in self._ours)
 
     def _shut_down(self, at_start):
         self._disturbances = []
@@ -257,9 +263,7 @@ class Runner:
     def _report(self, violation):
         if violation is None:
             return
-        released = [device for device in self._home.devices if device not in self._ours]
-        lasting = ["takeover by the release"] if any(map(checks.has_taken_over, released)) else []
-        if known := known_failure(violation, [*self._disturbances, *lasting]):
+        if known := known_failure(violation):
             self._outcome.known.append(violation)
             self._note(f"known failure: {violation} (needs {known.needs})")
         else:

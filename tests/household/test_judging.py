@@ -52,6 +52,12 @@ def test_a_chat_grows_to_the_context_and_no_further():
         (Response("a", error="gone"), Circumstances(1000, ["kill", "outage"]), None),
         (Response("a", error="gone"), Circumstances(1000, ["kill"], was_unprotected=True), None),
         (Response("a", error="gone"), Circumstances(1000, was_unprotected=True), "lost response"),
+        (Response("a", error="gone"), Circumstances(1000, surviving_context=499, has_release_taken_over=True), None),
+        (
+            Response("a", error="gone"),
+            Circumstances(1000, surviving_context=500, has_release_taken_over=True),
+            "lost response",
+        ),
         (Response(status=500, error="bug"), Circumstances(1000, ["kill", "outage"]), "lost response"),
     ],
 )
@@ -83,13 +89,7 @@ def test_a_traceback_is_found_between_events():
     assert judge_log("d0", "{}\nTraceback (most recent call last):\nKeyError\n{}\n").detail.endswith("KeyError")
 
 
-def test_a_known_failure_excuses_only_its_own_circumstances():
-    assert known_failure(Violation("recomputation", "a replica recomputed 380 tokens and restored 0 (slow)"), [])
-    assert not known_failure(Violation("recomputation", "a spare recomputed 380 tokens and restored 0 (slow)"), [])
-    assert not known_failure(Violation("OOM kill", "1 on d0"), ["memory hog"])
-
-
-def test_a_lost_context_is_known_only_after_a_takeover_by_the_release():
-    lost = Violation("healing", "d0 advertises a context of 1000 instead of 2000; d1 keeps unused layers in memory")
-    assert known_failure(lost, ["takeover by the release"])
-    assert not known_failure(lost, ["power cut"])
+def test_a_known_failure_excuses_nothing_else():
+    assert known_failure(Violation("no spare", "d0 has no spare, because all other nodes hold only other models"))
+    assert not known_failure(Violation("recomputation", "a replica recomputed 380 tokens and restored 0 (slow)"))
+    assert not known_failure(Violation("OOM kill", "1 on d0"))
