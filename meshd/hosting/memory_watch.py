@@ -53,7 +53,7 @@ class MemoryWatch:
     """Keeps the node within the memory that the machine has free. Run it in a nursery."""
 
     def __init__(self, log: EventLog, memory: NodeMemory, hosts: HostTable, ledger: MemoryLedger) -> None:
-        memory.remeasure = self._measure_for_model
+        memory.measure_with(self._measure_for_model)
         self._hosts = hosts
         self._log = log
         self._memory = memory

@@ -151,6 +151,10 @@ class NodeMemory:
             if each.in_memory
         )
 
+    def measure_with(self, remeasure: Callable[[], Awaitable[None]]) -> None:
+        """Set ``remeasure``. The memory watch needs this object, and so is created after it."""
+        self.remeasure = remeasure
+
     def set_ram(self, ram_bytes: int) -> None:
         self.ram_bytes = ram_bytes
         for replica in self._replicas:
