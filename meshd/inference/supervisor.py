@@ -11,6 +11,7 @@ s to 30 s. A minute of uptime resets the backoff.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final, Protocol
@@ -25,7 +26,7 @@ from meshd.vocabulary import LayerRange, Loading
 
 INITIAL_BACKOFF_S: Final = 0.5
 MAX_BACKOFF_S: Final = 30.0
-# The reload backoff resets once an engine has run for this long.
+# The reload backoff resets once an engine has run for this long. A crash without a reload is reported for as long.
 BACKOFF_RESET_S: Final = 60.0
 # The supervisor checks for a hang at this interval. It learns of a crash at once.
 WATCHDOG_INTERVAL_S: Final = 0.5
@@ -268,8 +269,7 @@ class EngineSupervisor:
             engine, now = self.engine, trio.current_time()
             if engine is None:
                 watched = None
-                self._engine_came = trio.Event()
-                await self._engine_came.wait()
+                await self._await_engine()
                 continue
             if watched is None or watched.engine is not engine:
                 watched = _Watchdog(engine, now, since=now)
@@ -290,6 +290,17 @@ class EngineSupervisor:
             # load.
             self._hand_over_scope.cancel()
             self._reports.lost(lost, reason)
+
+    async def _await_engine(self) -> None:
+        """Wait for the next engine. A crash is forgotten if no load follows it, since the room then needs no layers here."""
+        self._engine_came = trio.Event()
+        generation = self.generation
+        with trio.move_on_after(BACKOFF_RESET_S if self._reason and self._wanted is None else math.inf):
+            await self._engine_came.wait()
+        if self.generation == generation and not self._engine_came.is_set():
+            self._reason = ""
+            self._show()
+        await self._engine_came.wait()
 
     def _progress(self, stage: str, share: float) -> None:
         if self._wanted is not None:

@@ -12,7 +12,7 @@ import trio.testing
 from meshd.errors import DoesNotFit
 from meshd.inference.engine import Engine, EngineHealth
 from meshd.inference.hash_engine.engine import HashEngine
-from meshd.inference.supervisor import HANG_TIMEOUT_S, EngineSupervisor
+from meshd.inference.supervisor import BACKOFF_RESET_S, HANG_TIMEOUT_S, EngineSupervisor
 from meshd.models.hash_model import parse_hash_model
 from meshd.status.model import HostFacts, judge
 from meshd.vocabulary import LayerRange
@@ -180,6 +180,23 @@ def test_an_engine_that_dies_is_lost_and_the_next_load_waits_a_little() -> None:
         assert supervisor.generation == 2
 
     assert kept(story).said == ["loaded 0..15", "lost 0..15: killed", "loaded 0..15"]
+
+
+@pytest.mark.parametrize(("reload", "state"), [(None, "observer"), (HIGH, "failed")])
+def test_a_crash_is_forgotten_unless_the_reload_fails_too(reload, state):
+    async def story(supervisor, bench):
+        supervisor.load(LOW)
+        await trio.sleep(0.05)
+        bench.started[0].kill()
+        await trio.sleep(BACKOFF_RESET_S / 2)
+        assert state_of(supervisor) == "failed"
+        if reload:
+            bench.refuse.append(reload)
+            supervisor.load(reload)
+        await trio.sleep(2 * BACKOFF_RESET_S)
+        assert state_of(supervisor) == state
+
+    kept(story)
 
 
 def test_an_engine_that_lives_but_never_ends_a_step_is_lost() -> None:
