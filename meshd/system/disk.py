@@ -25,6 +25,9 @@ READERS: Final = 4  # This many reads run concurrently. A single reader leaves a
 READ_BYTES: Final = 2 << 20  # Each read requests this many bytes. Larger reads are no faster.
 # Direct I/O requires the offset, length and buffer address to be multiples of this size.
 SECTOR_BYTES: Final = 4096
+# The owner's reserve is this fraction of a disk, up to this size.
+_RESERVE_FRACTION: Final = 0.2
+_MAX_RESERVE_BYTES: Final = 10 << 30
 # A disk speed measurement performs at most this many reads.
 _SAMPLE_READS: Final = 64
 # A disk speed measurement stops after this many seconds.
@@ -243,3 +246,8 @@ def folder_speed(folder: Path) -> float:
                 file.write(os.urandom(READ_BYTES))  # The data is random, because a file system may compress zeros.
             os.fsync(file.fileno())
         return read_speed([sample])
+
+
+def owner_reserve_bytes(total_bytes: int) -> int:
+    """Return the space on a disk that dispensable data leaves free for downloads and other programs."""
+    return min(int(_RESERVE_FRACTION * total_bytes), _MAX_RESERVE_BYTES)

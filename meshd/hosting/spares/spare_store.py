@@ -29,11 +29,9 @@ from meshd.models.storage import spare_files
 from meshd.models.storage.downloads import is_pulling
 from meshd.models.storage.store import LocalModel
 from meshd.status.coverage import absent, covered, missing
+from meshd.system.disk import owner_reserve_bytes
 from meshd.vocabulary import MB, LayerRange, NoSpare
 
-# By default, fallback layers (spares) leave this fraction of the disk free, but no more than `MAX_KEPT_FREE_BYTES`.
-KEPT_FREE_FRACTION: Final = 0.2
-MAX_KEPT_FREE_BYTES: Final = 10_240 * MB
 # Fallback layers are downloaded in pieces of about this size, so that the download can pause soon after a request or a
 # load starts.
 _PIECE_BYTES: Final = 256 * MB
@@ -62,8 +60,7 @@ def kept_free_bytes(total_bytes: int, most_mb: int | None) -> int:
 
     If ``--spare-disk-mb`` is set to a number, only the minimum that applies to every download is kept free.
     """
-    by_default = min(int(KEPT_FREE_FRACTION * total_bytes), MAX_KEPT_FREE_BYTES)
-    return max(by_default, MIN_FREE_BYTES) if most_mb is None else MIN_FREE_BYTES
+    return max(owner_reserve_bytes(total_bytes), MIN_FREE_BYTES) if most_mb is None else MIN_FREE_BYTES
 
 
 class SpareStore:

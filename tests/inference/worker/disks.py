@@ -9,8 +9,8 @@ from types import SimpleNamespace
 from meshd.system.disk import SECTOR_BYTES, aligned_buffer
 
 
-def fill_disks(monkeypatch):
-    monkeypatch.setattr(shutil, "disk_usage", lambda _folder: SimpleNamespace(total=1 << 40, free=1 << 29))
+def fill_disks(monkeypatch, free_mb=512):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _folder: SimpleNamespace(total=1 << 40, free=free_mb << 20))
 
 
 def corrupt(file, offset):

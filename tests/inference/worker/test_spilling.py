@@ -80,15 +80,16 @@ def test_without_disk_space_a_cache_takes_the_memory_of_old_chats_and_says_why_i
     assert "MB free" in node.file.warning
 
 
-def test_on_a_full_disk_a_running_cache_replaces_a_finished_one(node, monkeypatch):
+@pytest.mark.parametrize(("free_mb", "left"), [(512, 0), (5000, 0), (20_000, 64)], ids=["full", "tight", "ample"])
+def test_a_running_cache_replaces_a_finished_one_before_the_disk_gets_tight(node, monkeypatch, free_mb, left):
     node.turn(0, BUDGET - 30)
     node.copy("old", 64)
     node.store.end("old", keep=True)
     node.file.flush(0, None)
     node.now += FAILOVER_GRACE_S
-    fill_disks(monkeypatch)
+    fill_disks(monkeypatch, free_mb)
     node.copy("new", 64)
-    assert (length(node, "old"), length(node, "new"), node.file.warning) == (0, 64, "")
+    assert (length(node, "old"), length(node, "new"), node.file.warning) == (left, 64, "")
 
 
 def test_a_disk_that_is_behind_refuses_more(node, monkeypatch):

@@ -177,8 +177,10 @@ class ReplicationStore:
         """Return why the spill file cannot take ``more_bytes`` now, or "" if it can."""
         if self._file is None:
             return "this engine uses no disk"
-        while self._file.stored_bytes > _DISK_FACTOR * self.ledger.budget_bytes and self._drop_oldest_spilled():
-            pass
+        most_bytes = _DISK_FACTOR * self.ledger.budget_bytes
+        while self._file.stored_bytes > most_bytes or self._file.grows_into_reserve(more_bytes):
+            if not self._drop_oldest_spilled():
+                break
         while True:
             try:
                 self._file.flush(QUEUE_BYTES, self._disk_wait_s)

@@ -112,6 +112,16 @@ class SpillFile:
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
+    def grows_into_reserve(self, size: int) -> bool:
+        """Return whether ``size`` more bytes would make the file grow into the owner's reserve on its disk."""
+        if self._file is None or size <= len(self._free) * _PAGE_BYTES:
+            return False
+        try:
+            usage = shutil.disk_usage(self._folder)
+        except OSError:  # `check` reports the error.
+            return False
+        return usage.free - self.unwritten_bytes - size < disk.owner_reserve_bytes(usage.total)
+
     def check(self, size: int) -> None:
         """Raise SpillFailed unless the file can take ``size`` more bytes. Only SpillSpaceShort causes no warning."""
         if self._clock() < self._broken_until:
