@@ -14,6 +14,7 @@ In three more rooms of shards, the last node differs: it has less memory, a fake
 which may get an error instead.
 
     FULL_ROOM_MODELS   dense,experts,hybrid       SmolLM2-1.7B, and random MoE models without and with recurrent layers
+                                                  (``granite`` is a trained MoE model)
     FULL_ROOM_ROOMS    two,three,replicas,unequal,gpu,released
     FULL_ROOM_PARTS    kill,cost,context,limit
     FULL_ROOM_SHARES   0.25,0.6,0.9
@@ -34,6 +35,7 @@ from meshd.errors import MeshdError
 from meshd.models.sizes.experts import read_bytes
 from meshd.models.sizes.kv_budget import kv_bytes_for
 from meshd.vocabulary import LayerRange
+from tests.devices.supplies.trained_models import granite
 from tests.fakes import gpu
 from tests.household.home import OVERHEAD_MB, running
 from tests.household.models import write_chat_model
@@ -58,8 +60,8 @@ GIVE_UP_S = 60  # A client retries a chat that is too long for the survivor for 
 
 
 def model_file(name):
-    if name == "dense":
-        return dense()
+    if trained := {"dense": dense, "granite": granite}.get(name):
+        return trained()
     FOLDER.mkdir(exist_ok=True)
     path = FOLDER / f"full-room-{name}.gguf"
     cache = "dense" if name == "experts" else name

@@ -144,7 +144,7 @@ def storm(store, memory_mb):
             task.result(TORCH_PATIENCE_S)
         return outcome(home, responses, expected) | {
             "pdf_status": reading.result().status_code,
-            "pull_status": pulling.result().returncode,
+            "pull_error": pulling.result().returncode and pulling.result().stderr[-300:],
             "context": context,
             "context_over_release": context / released_context,
         }
