@@ -45,6 +45,7 @@ SLOW_POLL_S: Final = 2.0
 # Listing the processes is expensive. That waits until free memory has changed by this much, or for this long.
 _RESCAN_BYTES: Final = 16 * MB
 _RESCAN_S: Final = 30.0
+_RESCAN_SLACK_DIVISOR: Final = 8  # If memory is ample, the change must also exceed the slack divided by this number.
 
 _log = logging.getLogger(__name__)
 
@@ -65,6 +66,7 @@ class MemoryWatch:
         self._machine = device.Memory(0, 0)
         self._tree = ProcessTree()
         self._scanned = -math.inf, 0  # `_tree` was measured at this time, when so many bytes were free.
+        self._slack_bytes = 0  # This much was free beyond all margins at the last measurement.
         self._sent: dict[Engine, Ceiling] = {}
         self._missing_bytes = 0  # The engines lack this much even without their caches.
 
@@ -142,7 +144,8 @@ class MemoryWatch:
         """Apply a new measurement, and return the interval until the next."""
         self._machine = device.memory()
         scanned_at, scanned_bytes = self._scanned
-        is_stale = abs(self._machine.free - scanned_bytes) >= _RESCAN_BYTES or self._sent.keys() - self._memory.engines
+        noise_bytes = max(_RESCAN_BYTES, self._slack_bytes // _RESCAN_SLACK_DIVISOR)
+        is_stale = abs(self._machine.free - scanned_bytes) >= noise_bytes or self._sent.keys() - self._memory.engines
         if is_stale or trio.current_time() >= scanned_at + _RESCAN_S:
             await self._scan()
         rise_after_s = RISE_AFTER_S if self._memory.has_layers else EMPTY_RISE_AFTER_S
@@ -171,8 +174,9 @@ class MemoryWatch:
         self._limit(engines, uses, spare_bytes, margin_bytes)
         shed_bytes = sum(health.forced_shed_bytes for health in healths)
         self._missing_bytes = max(0, shed_bytes - spare_bytes - evictable_bytes) if engines else 0
+        self._slack_bytes = spare_bytes - margin_bytes
         # Until the next measurement, a program may take a margin's worth of memory in every second.
-        ample_s = (spare_bytes - margin_bytes) / cache_margin_bytes(machine.total)
+        ample_s = self._slack_bytes / cache_margin_bytes(machine.total)
         if not engines or ample_s > 2 * SLOW_POLL_S:
             return SLOW_POLL_S
         return FAST_POLL_S if ample_s < 1 and growth_bytes >= _RESCAN_BYTES else TICK_S
