@@ -193,6 +193,8 @@ class AnnouncedContext:
         Returns False if there is no route to go by, because the model is idle or was never loaded.
         """
         tokens, nodes = best_route(directory, spec)
+        if self._nodes and not self._is_broken(directory):
+            self._tokens = min(self._tokens, max(tokens, self._lasting_tokens(directory)))
         # A node whose spare has just been woken still advertises the length that it had before.
         is_on_spares = bool(tokens and self._is_broken(directory) and _gaps(directory, spec.digest, spec.num_layers))
         if is_on_spares or (tokens < self._tokens and self._may_recover(directory, has_route=bool(tokens))):
@@ -237,6 +239,14 @@ class AnnouncedContext:
     def _is_broken(self, directory: Directory) -> bool:
         return self._gone(directory) or not all(directory.members[node].advert.offer.layers for node in self._nodes)
 
+    def _lasting_tokens(self, directory: Directory) -> int:
+        """Return the most that the route of the announced length can hold again, as far as its nodes tell."""
+        offers = (directory.members[node].advert.offer for node in self._nodes)
+        known = (
+            max(each.lasting_tokens, each.kv_tokens) for each in offers if each.lasting_tokens and not each.loading
+        )
+        return min(known, default=self._tokens)
+
     def _may_recover(self, directory: Directory, *, has_route: bool) -> bool:
         """Return whether the route that supported the announced length may have lost its memory only temporarily."""
         if not has_route:
@@ -245,7 +255,7 @@ class AnnouncedContext:
             return True
         offers = [directory.members[node].advert.offer for node in self._nodes]
         has_new_model = bool(self._other_models_in(directory, or_loading=True) - self._other_models)
-        # Another model shortens the context for good, but by how much shows only once the spares have gone back to sleep.
+        # Another model shortens the context for good. An older node shows by how much only once its spares sleep again.
         return any(offer.spares or offer.loading for offer in offers) and (self.held > 0 or not has_new_model)
 
     def _other_models_in(self, directory: Directory, *, or_loading: bool) -> set[tuple[NodeId, str]]:

@@ -65,6 +65,7 @@ class ServedModel:
     held_context: int = 0  # See `Offer.held_context`.
     # If set, new requests get at most this context length, because the KV cache shrinks for another model.
     context_limit: int = 0
+    lasting_tokens: int = 0  # See `Offer.lasting_tokens`.
 
     @property
     def overflows(self) -> bool:
@@ -157,6 +158,12 @@ class ServedModel:
             self.held_context = tokens
             self.changed.emit()
 
+    def take_lasting_tokens(self, tokens: int) -> None:
+        """Advertise the context that the engine holds while no spare borrows its memory."""
+        if tokens != self.lasting_tokens:
+            self.lasting_tokens = tokens
+            self.changed.emit()
+
     def limit_context(self, tokens: int) -> None:
         if tokens != self.context_limit:
             self.context_limit = tokens
@@ -215,6 +222,7 @@ class ServedModel:
                 layout=self.layout,
                 projector=self.offered_projector,
                 kv_tokens=max(1, min(info.kv_tokens, self.context_limit or spec.context)),
+                lasting_tokens=self.lasting_tokens if self.spares else 0,
                 split_tokens=info.kv_tokens if splits else 0,
             ),
         )

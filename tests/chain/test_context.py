@@ -8,10 +8,10 @@ from meshd.vocabulary import LayerRange, Offer, Spare
 from tests.planning.specs import advert, node, spec
 
 
-def room(tokens, *others):
+def room(tokens, *others, lasting=0):
     """Return a lone node with a spare, which holds ``tokens`` beside the ``others`` models."""
     own = advert(1, 1000, (0, 30))
-    offer = replace(own.offer, kv_tokens=tokens, spares=(Spare(LayerRange(0, 1)),))
+    offer = replace(own.offer, kv_tokens=tokens, lasting_tokens=lasting, spares=(Spare(LayerRange(0, 1)),))
     return Directory(node(1)).replace([Member(replace(own, offers=(offer, *others)), admitted=True)])
 
 
@@ -24,3 +24,8 @@ def test_another_model_shortens_the_context_at_once_but_not_by_what_a_spare_has_
     other = Offer("other", "e", "bf16", num_layers=1, layers=LayerRange(0, 1))
     assert lengths(room(2048), room(1800, other)) == [2048, 1800]
     assert lengths(room(2048), room(1000), room(869, other)) == [2048, 2048, 2048]
+
+
+def test_the_context_is_held_only_as_far_as_it_can_return():
+    borrowed = room(1000, lasting=2048), room(869, lasting=1800), room(1800, lasting=1800)
+    assert lengths(room(2048, lasting=2048), *borrowed) == [2048, 2048, 1800, 1800]

@@ -131,6 +131,7 @@ class _Advert(Struct, omit_defaults=True):
     private: bool = field(name="P", default=False)
     kv_tokens: Count = field(name="T", default=0)
     held_context: Count = field(name="hc", default=0)
+    lasting_tokens: Count = field(name="lt", default=0)
     split_tokens: Count = field(name="S", default=0)
     projector: _Word = field(name="p", default="")
     task: _Word = field(name="K", default="")
@@ -344,6 +345,7 @@ def _pack_offer(offer: Offer) -> _Advert:
         private=offer.private,
         kv_tokens=offer.kv_tokens,
         held_context=offer.held_context,
+        lasting_tokens=offer.lasting_tokens,
         split_tokens=offer.split_tokens,
         task=offer.task,
         projector=offer.projector,
@@ -388,6 +390,7 @@ def _offer(read: _Advert) -> Offer:
         private=read.private,
         kv_tokens=read.kv_tokens,
         held_context=read.held_context,
+        lasting_tokens=read.lasting_tokens,
         split_tokens=read.split_tokens,
         task=read.task,
         projector=read.projector,

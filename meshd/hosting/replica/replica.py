@@ -437,8 +437,10 @@ class Replica:
         is_deferred = may_defer and self.loses_context(kv_bytes)
         if not is_deferred:
             self.kv.resize(kv_bytes)
+        tokens = max(self._context_with(kv_bytes), self.kv.kept_tokens)
+        self._served.take_lasting_tokens(tokens if len(self.in_memory) == 1 else 0)
         if is_deferred or self._served.context_limit:
-            self._served.limit_context(max(self._context_with(kv_bytes), self.kv.kept_tokens))
+            self._served.limit_context(tokens)
 
     def _context_to_keep(self) -> int:
         """Return the context that the room had before this node took over a lost peer's layers, or 0.
