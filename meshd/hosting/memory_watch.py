@@ -42,6 +42,7 @@ from meshd.vocabulary import MB
 # Memory is measured at the first interval while it is running out, and at the second while there is plenty.
 FAST_POLL_S: Final = 0.1
 SLOW_POLL_S: Final = 2.0
+_IDLE_POLL_S: Final = 8.0  # This interval applies to an idle node, if the memory would last twice as long.
 # Listing the processes is expensive. That waits until free memory has changed by this much, or for this long.
 _RESCAN_BYTES: Final = 16 * MB
 _RESCAN_S: Final = 30.0
@@ -67,6 +68,7 @@ class MemoryWatch:
         self._tree = ProcessTree()
         self._scanned = -math.inf, 0  # `_tree` was measured at this time, when so many bytes were free.
         self._slack_bytes = 0  # This much was free beyond all margins at the last measurement.
+        self._busy_at = trio.current_time()  # A request or a helper was last seen at this time.
         self._sent: dict[Engine, Ceiling] = {}
         self._missing_bytes = 0  # The engines lack this much even without their caches.
 
@@ -177,6 +179,10 @@ class MemoryWatch:
         self._slack_bytes = spare_bytes - margin_bytes
         # Until the next measurement, a program may take a margin's worth of memory in every second.
         ample_s = self._slack_bytes / cache_margin_bytes(machine.total)
+        if any(use.is_busy for use in uses) or self._ledger.granted:
+            self._busy_at = trio.current_time()
+        if min(ample_s, trio.current_time() - self._busy_at) > 2 * _IDLE_POLL_S:
+            return _IDLE_POLL_S
         if not engines or ample_s > 2 * SLOW_POLL_S:
             return SLOW_POLL_S
         return FAST_POLL_S if ample_s < 1 and growth_bytes >= _RESCAN_BYTES else TICK_S

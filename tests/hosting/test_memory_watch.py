@@ -186,3 +186,23 @@ async def test_the_minimum_charges_of_short_chats_do_not_count_as_memory(monkeyp
         charged_mb = machine.watch.report().caches_mb
         machine.engine.overcharged_bytes = 1000 * MB
         assert machine.watch.report().caches_mb == charged_mb - 1000
+
+
+@virtual
+async def test_an_idle_node_measures_rarely_unless_memory_is_short(monkeypatch):
+    machine = Machine(monkeypatch)
+    memory = Mock(wraps=memory_watch.device.memory)
+    monkeypatch.setattr(memory_watch.device, "memory", memory)
+
+    async def measurements_in_a_minute():
+        await trio.sleep(30)
+        memory.reset_mock()
+        await trio.sleep(60)
+        return memory.call_count
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(machine.watch.run)
+        assert await measurements_in_a_minute() <= 10
+        machine.others_bytes = machine.free_bytes - TOTAL // 4
+        assert await measurements_in_a_minute() >= 30
+        nursery.cancel_scope.cancel()
