@@ -13,6 +13,7 @@ from meshd.inference.engine import BeginCopy, StorePiece
 from meshd.inference.prefix import Prefix, prompt_prefix
 from meshd.inference.schedule import Schedule
 from meshd.inference.worker.kv.ledger import CACHED, COPIES, LIVE_CHAT_TTL_S, LIVE_CHATS, Account, Use
+from meshd.planning.live_memory import Ceiling
 from tests.chain.replication.faults import sealed
 from tests.inference.worker.nodes import ANSWER, BUDGET, LAYER, TEXTS, Node, Plain, Pool, Recurrent, Sharing
 
@@ -418,3 +419,17 @@ def test_a_restored_cache_gives_way_to_a_spare_that_starts_during_its_session():
     node.ledger.limit_bytes = BUDGET // 2
     node.ledger.settle()
     assert not node.ledger.total(Use.RESTORED_COPY)
+
+
+@pytest.mark.parametrize(
+    ("borrows", "is_short", "is_kept"), [(True, False, True), (True, True, False), (False, False, False)]
+)
+def test_a_spare_keeps_its_latest_chat_within_the_margin_of_the_caches(borrows, is_short, is_kept):
+    node = Node(borrows=borrows)
+    node.turn(0, BUDGET // 4)
+    node.turn(1, BUDGET // 4)
+    node.ledger.ceiling = Ceiling(0, 0 if is_short else node.ledger.budget_bytes)
+    node.ledger.settle()
+    assert len(node.sessions.prefixes) == is_kept
+    node.ledger.ceiling = None
+    assert (node.begin(1, BUDGET // 4).have == BUDGET // 4 - 1) == is_kept

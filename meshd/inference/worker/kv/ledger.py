@@ -164,7 +164,15 @@ class KvLedger:
             return self._granted_bytes
         # An engine that sheds weights for its chats sheds more of them, before it evicts those chats.
         most_bytes = self.ceiling.cache_bytes + self._sheddable_bytes * self.sheds
+        if self.borrows:  # A spare's own passes briefly take the caches' margin, which must not cost its latest chat.
+            most_bytes = max(most_bytes, min(self._latest_bytes, self.ceiling.session_bytes))
         return min(self._granted_bytes, max(most_bytes, self._sessions_bytes))
+
+    @property
+    def _latest_bytes(self) -> int:
+        """The memory of the running sessions with the chats that they continue, or else of the latest chat."""
+        latest_bytes = sum(each.size_bytes for each in self._cached_by_age()[-1:])
+        return self._memory_for((self.total(Use.SESSION, Use.CONTINUED) or latest_bytes) + self._unused_bytes)
 
     @property
     def _sessions_bytes(self) -> int:
@@ -206,8 +214,7 @@ class KvLedger:
         if self.keeps_chats:
             kept_bytes = min(self.budget_bytes, self._firm_bytes + self.total(Use.CHECKPOINTS))
         elif self.sheds:  # Other chats must not slow a response down, but the latest one is kept for its next turn.
-            latest_bytes = sum(each.size_bytes for each in self._cached_by_age()[-1:])
-            kept_bytes = self._memory_for((self.total(Use.SESSION, Use.CONTINUED) or latest_bytes) + self._unused_bytes)
+            kept_bytes = self._latest_bytes
         return max(self.limit_bytes, kept_bytes)
 
     @property
