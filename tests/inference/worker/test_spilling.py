@@ -92,6 +92,17 @@ def test_a_running_cache_replaces_a_finished_one_before_the_disk_gets_tight(node
     assert (length(node, "old"), length(node, "new"), node.file.warning) == (left, 64, "")
 
 
+@pytest.mark.parametrize(("free_mb", "left"), [(5000, 0), (20_000, 500)], ids=["tight", "ample"])
+def test_a_finished_cache_moves_from_memory_only_to_a_disk_with_ample_space(node, monkeypatch, free_mb, left):
+    node.copy("old", 500)
+    node.store.end("old", keep=True)
+    node.now += FAILOVER_GRACE_S
+    node.file.check(0)
+    fill_disks(monkeypatch, free_mb)
+    node.turn(0, BUDGET - 30)
+    assert length(node, "old") == left
+
+
 def test_a_disk_that_is_behind_refuses_more(node, monkeypatch):
     monkeypatch.setattr("meshd.inference.worker.kv.replication_store.QUEUE_BYTES", 1000)
     node.turn(0, BUDGET - 100)

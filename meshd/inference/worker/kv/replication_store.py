@@ -177,10 +177,8 @@ class ReplicationStore:
         """Return why the spill file cannot take ``more_bytes`` now, or "" if it can."""
         if self._file is None:
             return "this engine uses no disk"
-        most_bytes = _DISK_FACTOR * self.ledger.budget_bytes
-        while self._file.stored_bytes > most_bytes or self._file.grows_into_reserve(more_bytes):
-            if not self._drop_oldest_spilled():
-                break
+        while self._is_disk_crowded(more_bytes) and self._drop_oldest_spilled():
+            pass
         while True:
             try:
                 self._file.flush(QUEUE_BYTES, self._disk_wait_s)
@@ -193,16 +191,24 @@ class ReplicationStore:
             else:
                 return ""
 
+    def _is_disk_crowded(self, more_bytes: int) -> bool:
+        """Return whether ``more_bytes`` would take the spill file beyond the size that finished requests may keep."""
+        if self._file is None:
+            return False
+        is_large = self._file.stored_bytes > _DISK_FACTOR * self.ledger.budget_bytes
+        return is_large or self._file.grows_into_reserve(more_bytes)
+
+    def _is_dispensable(self, account: Account) -> bool:
+        """Return whether no failover can need a replicated KV cache any more."""
+        is_old = account.use is Use.ENDED_COPY and self.ledger.now >= account.used_at + FAILOVER_GRACE_S
+        return is_old or account.use is Use.RESTORED_COPY
+
     def _drop_oldest_spilled(self) -> bool:
         """Discard the oldest spilled cache that no failover can need any more. Return False if there is none."""
         old = (
             (account.used_at, session)
             for session, account in self._accounts.items()
-            if self.copies[session].spilled_end
-            and (
-                account.use is Use.RESTORED_COPY
-                or (account.use is Use.ENDED_COPY and self.ledger.now >= account.used_at + FAILOVER_GRACE_S)
-            )
+            if self.copies[session].spilled_end and self._is_dispensable(account)
         )
         if oldest := min(old, default=None):
             self.end(oldest[1], keep=False)
@@ -275,10 +281,13 @@ class ReplicationStore:
 
     def _give_up(self, session: SessionId, loss: Loss, missing_bytes: int, _why: EvictionCause) -> int | None:
         copy = self.copies[session]
+        is_spill = loss in (Loss.BLOCKS, Loss.RAM)
+        if is_spill and self._is_dispensable(self._accounts[session]) and self._is_disk_crowded(missing_bytes):
+            return copy.nbytes  # The ledger evicts it in its turn instead.
         if loss is Loss.STATE:
             del self.copies[session], self._accounts[session]
             return None
-        if loss in (Loss.BLOCKS, Loss.RAM):
+        if is_spill:
             with suppress(SpillFailed):  # The file shows a warning, and the ledger evicts something else.
                 self._spill(session, missing_bytes, snapshots=loss is Loss.RAM)
         elif loss is Loss.MARKS and (copy.marks or copy.recurrent):
