@@ -68,7 +68,7 @@ def judge_response(request, response, expected, circumstances):
     return None
 
 
-def judge_recovery(event, cache, circumstances, spills=True, prompt_tokens=0):
+def judge_recovery(event, cache, circumstances, spills=True):
     """Return how a `recovered` event violates an invariant, or None.
 
     Nothing bounds the cost of a second loss, of a chat that is longer than the room has promised to protect, or of a failover
@@ -77,8 +77,7 @@ def judge_recovery(event, cache, circumstances, spills=True, prompt_tokens=0):
     if not event["exact"]:
         return Violation("inexact failover", f"layers {event['layers']} ({event['reason']})")
     bound = _RECOMPUTED_IN_PREFILL.get(cache, _RECOMPUTED) if circumstances.was_prefilling else _RECOMPUTED
-    length = max(prompt_tokens, event["replayed_tokens"])
-    is_too_long = circumstances.losses and length > circumstances.surviving_context
+    is_too_long = circumstances.losses and event["replayed_tokens"] > circumstances.surviving_context
     is_bounded = spills and not (circumstances.exceeds_promise or is_too_long)
     if is_bounded and event["replayed_tokens"] > bound + circumstances.replication_lag:
         standby = "spare" if event["from_disk"] else "replica"

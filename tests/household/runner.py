@@ -188,15 +188,7 @@ class Runner:
         found = [judge_response(each.request, each.response, each.expected, circumstances) for each in player.exchanges]
         recoveries = [event for event in player.events() if event["ev"] == "recovered"]
         ours = {event["node"] for device in self._ours for event in device.node.events() if event["ev"] == "listening"}
-        prompts = {
-            event["session"]: event.get("prompt_tokens", 0) for event in player.events() if event["ev"] == "answer"
-        }
-        found += [
-            judge_recovery(
-                each, self._history.cache, circumstances, each["to"] in ours, prompts.get(each["session"], 0)
-            )
-            for each in recoveries
-        ]
+        found += [judge_recovery(each, self._history.cache, circumstances, each["to"] in ours) for each in recoveries]
         errors = sum(bool(each.response.error) for each in player.exchanges)
         self._note(f"{len(player.exchanges)} requests, {errors} errors, {len(recoveries)} failovers")
         for violation in dict.fromkeys(found):

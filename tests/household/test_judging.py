@@ -82,9 +82,6 @@ def test_a_failover_may_recompute_what_was_not_yet_replicated():
     assert judge_recovery(event, "dense", Circumstances(1000, ["kill"], replication_lag=400)) is None
     assert judge_recovery(event, "dense", Circumstances(1000, ["kill"], surviving_context=599)) is None
     assert judge_recovery(event, "dense", Circumstances(1000, ["kill"], surviving_context=600)) is not None
-    assert (
-        judge_recovery(event, "dense", Circumstances(1000, ["kill"], surviving_context=600), prompt_tokens=601) is None
-    )
 
 
 def test_a_traceback_is_found_between_events():
