@@ -120,9 +120,8 @@ def send(http, url, request, response):
         with http.stream("POST", url + _PATHS[request.api], json=body, timeout=None) as stream:
             response.status = stream.status_code
             for line in stream.iter_lines():
-                if (data := line.removeprefix("data: ").lstrip()).startswith(
-                    "{"
-                ):  # A slow response starts with spaces.
+                # A slow response starts with keep-alive spaces.
+                if (data := line.removeprefix("data: ").lstrip()).startswith("{"):
                     _read_event(json.loads(data), response)
     except httpx.TransportError as error:
         response.status = 0
