@@ -294,10 +294,10 @@ class EngineSupervisor:
     async def _await_engine(self) -> None:
         """Wait for the next engine. A crash is forgotten if no load follows it, since the room then needs no layers here."""
         self._engine_came = trio.Event()
-        generation = self.generation
-        with trio.move_on_after(BACKOFF_RESET_S if self._reason and self._wanted is None else math.inf):
+        crash = self.generation, self._reason
+        with trio.move_on_after(BACKOFF_RESET_S if self._reason else math.inf):
             await self._engine_came.wait()
-        if self.generation == generation and not self._engine_came.is_set():
+        if (self.generation, self._reason) == crash and not self._engine_came.is_set():
             self._reason = ""
             self._show()
         await self._engine_came.wait()

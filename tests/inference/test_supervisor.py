@@ -199,6 +199,24 @@ def test_a_crash_is_forgotten_unless_the_reload_fails_too(reload, state):
     kept(story)
 
 
+def test_a_crash_during_a_load_that_is_abandoned_is_forgotten_too():
+    async def story(supervisor, bench):
+        supervisor.load(LOW)
+        await trio.sleep(0.05)
+        bench.takes_s = 10
+        supervisor.load(HIGH)
+        await trio.sleep(1)
+        bench.started[0].kill()
+        await trio.sleep(1)
+        supervisor.drop(HIGH)
+        await trio.sleep(1)
+        assert state_of(supervisor) == "failed"
+        await trio.sleep(BACKOFF_RESET_S)
+        assert state_of(supervisor) == "observer"
+
+    kept(story)
+
+
 def test_an_engine_that_lives_but_never_ends_a_step_is_lost() -> None:
     async def story(supervisor: EngineSupervisor, bench: Bench) -> None:
         supervisor.load(LOW)
