@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence, Set
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import pairwise
 from typing import Final, Protocol
 
@@ -370,6 +371,8 @@ class HopLiveness:
 # 4. The lost node itself, after a broken link or a refusal: it may have restarted.
 # 5. Spares, unless a replica is only full. A hedge takes one only for a frozen engine: a spare is slower than any
 #    replica, and would otherwise be woken in vain.
+#
+# A node that is awaited (`await_memory`) is not replaced for being full or slow.
 
 REPLICATION_WAIT_S: Final = 7.0
 """A request keeps running from disk for this long, if necessary, while its KV cache is sent to an in-memory replica.
@@ -392,6 +395,7 @@ class ReplacementPolicy:
         self._tried: set[NodeId] = set()
         self._frozen: set[NodeId] = set()  # The engines of these nodes were frozen during the current token.
         self._bypassed = False
+        self._awaited: set[NodeId] = set()
         # Since this time, in-memory replicas have been available for the layers that run from disk.
         self._memory_since: float | None = None
 
@@ -403,12 +407,18 @@ class ReplacementPolicy:
         """
         self._failures.add(node, why, now)
         if why is not LossReason.FULL:
+            self._awaited.discard(node)
             self._replicas.penalise(node, reporter=reporter, now=now)
+
+    def await_memory(self, node: NodeId, *, is_awaited: bool) -> None:
+        """Set whether the request stays on a full node until the next token, although other replicas are free."""
+        self._awaited = self._awaited | {node} if is_awaited else self._awaited - {node}
 
     def frozen(self, node: NodeId) -> bool:
         """Record that the engine of ``node`` is frozen, and return whether that is news."""
         is_news = node not in self._frozen
         self._frozen.add(node)
+        self._awaited.discard(node)
         return is_news
 
     def record_success(self, nodes: Iterable[NodeId]) -> None:
@@ -425,6 +435,7 @@ class ReplacementPolicy:
         """Forget which nodes were tried for the previous token."""
         self._tried.clear()
         self._frozen.clear()
+        self._awaited.clear()
         self._bypassed = False
 
     def allow_retry_of_full(self) -> None:
@@ -545,4 +556,9 @@ class ReplacementPolicy:
         spares: bool = False,
     ) -> Rerouted:
         hops = [hop for hop in route if hop.node_id in bad]
-        return reroute(route, hops, reason=reason, replicas=self._replicas, tiers=tiers, now=now, spares=spares)
+        attempt = partial(reroute, route, hops, reason=reason, replicas=self._replicas, now=now, spares=spares)
+        if reason in ("full", "slow") and bad <= self._awaited:
+            others = {each.node_id for hop in hops for each in self._replicas.members_overlapping(hop.layers)} - bad
+            if not attempt(tiers=[others]).missing:
+                tiers = [tier | others for tier in tiers]
+        return attempt(tiers=tiers)

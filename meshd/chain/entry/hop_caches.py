@@ -108,6 +108,15 @@ class HopCaches:
         self._warm = frozenset(lookup.places)
         return start, start - everywhere
 
+    def has_chat_on(self, hop: Hop) -> bool:
+        """Return whether ``hop`` had this chat's earlier turns cached, and they are worth waiting for.
+
+        A full node has no memory to export them, so another replica might recompute the whole chat. A first turn shares
+        only prefixes that other replicas tend to have too.
+        """
+        is_later_turn = bool(self._steps.answers) and not self._steps.begun
+        return is_later_turn and self.cached >= thresholds.WAIT_TOKENS and (hop.node_id, hop.layers) in self._warm
+
     def attempt_begins(self) -> None:
         """End the cache lookup, because an attempt is starting.
 

@@ -122,6 +122,10 @@ class Rerouter:
         """Record that the engine of ``node`` is frozen, and return whether that is news."""
         return self._replacements.frozen(node)
 
+    def await_memory(self, node: NodeId, *, is_awaited: bool) -> None:
+        """Set whether the request waits for ``node`` while that is full, instead of trying other replicas."""
+        self._replacements.await_memory(node, is_awaited=is_awaited)
+
     def refused(self, node: NodeId) -> None:
         """Record that this node cannot reach a hop, although the adjacent hop still might."""
         self._refused.add(node)

@@ -22,7 +22,7 @@ EXPLAIN_TOKENS: Final = 128
 # A hop fetches KV state from a peer only if computing it would take at least this long.
 FETCH_S: Final = 0.1
 
-# A hop waits for memory if that lets it reuse at least this many tokens from a running session.
+# A request waits for memory if that lets it reuse at least this many tokens, of a running session or of its own chat.
 WAIT_TOKENS: Final = 256
 
 # A stage adds a cache breakpoint at the end of a previously seen prefix if it has to recompute at least this many

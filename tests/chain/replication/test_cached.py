@@ -1,12 +1,14 @@
 """A cached prompt is protected like one that was just read: deaths early in a second turn, in virtual time."""
 
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
 
 from meshd.errors import Busy
-from tests.chain.replication.rooms import BACK, FRONT, computed, room_of, virtual
+from meshd.inference.hash_engine.engine import HashEngine
+from tests.chain.replication.rooms import BACK, FRONT, WHOLE, computed, room_of, virtual
 from tests.chain.turns import pinned, said, turn
 
 LONG, SHORT = "Tell me more. " * 140, "Tell me more. " * 6
@@ -129,3 +131,28 @@ async def test_a_death_that_only_the_next_turn_finds_costs_no_reading(victim):
         rows = computed(room)
         await said(room, turn(history, pinned=pinned(1, 2)))
         assert max(rows) <= MOST_REPLAYED
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+@virtual
+async def test_a_next_turn_waits_for_the_full_node_that_has_the_chat(monkeypatch, is_killed):
+    async with room_of(WHOLE) as room:
+        history, _ = await said(room, turn((), LONG, pinned=pinned(1)))
+        await room.add(2, WHOLE, step_ms=40.0)
+        hops = room.nodes[1].service.hops
+        full_until = trio.current_time() + 5
+        monkeypatch.setattr(hops, "_too_long", lambda _step: "full" * (trio.current_time() < full_until))
+        hops.reclaim = lambda _tokens: True
+        monkeypatch.setattr(HashEngine, "export", AsyncMock(side_effect=Busy("no memory")))
+        rows = computed(room)
+
+        async def kill():
+            await trio.sleep(2)
+            room.kill(1)
+
+        async with trio.open_nursery() as nursery:
+            if is_killed:
+                nursery.start_soon(kill)
+            _, report = await said(room, turn(history, pinned=pinned(1)))
+        assert [hop.node_id for hop in report.route] == [*pinned(2 if is_killed else 1)]
+        assert (sum(rows) > len(history)) == is_killed
