@@ -34,6 +34,8 @@ MAX_GRAMMAR_BYTES: Final = 512 << 10
 # A request may set a logit bias for at most this many tokens.
 MAX_BIASES: Final = 1024
 MAX_DRAFTS: Final = 8  # A draft head proposes at most this many tokens per step.
+# If a session's replication ended within this time, its node may have failed, and a failover may still need its KV cache.
+FAILOVER_GRACE_S: Final = 60.0
 NONDETERMINISTIC_ARITH_PREFIX: Final = "gpu-"
 """This prefix marks the arithmetic fingerprint (``arith``) of an engine whose results are not reproducible.
 
@@ -639,7 +641,10 @@ class Engine(Protocol):
         ...
 
     def end_copy(self, session: SessionId, *, keep: bool) -> None:
-        """Discard a replicated KV cache, or ``keep`` it until its memory is needed. This never blocks or fails."""
+        """Discard a replicated KV cache, or ``keep`` it until its memory is needed. This never blocks or fails.
+
+        Each call with ``keep`` restarts the cache's `FAILOVER_GRACE_S`.
+        """
         ...
 
     async def forward(self, layers: LayerRange, rows: bytes, n: int) -> bytes:

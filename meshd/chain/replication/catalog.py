@@ -6,19 +6,18 @@ The engine holds the data and may evict it at any time, so an entry is only a hi
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
 from meshd.chain.replication.placement import KvLocation, cover
 from meshd.chain.transcript import Transcript
 from meshd.directory import Directory
+from meshd.inference.engine import FAILOVER_GRACE_S
 from meshd.vocabulary import LayerRange, NodeId, SessionId
 
 # The catalogue keeps records for at most this many sessions whose replication has finished, and that do not run here.
 MAX_ENDED_SESSIONS: Final = 64
-# A replicated KV cache is kept at least this long after its stream closes, because a failover or resume may follow.
-MIN_RETENTION_S: Final = 60.0
 
 
 @dataclass(slots=True)
@@ -59,6 +58,17 @@ class CopyRecord:
 class Catalog(dict[SessionId, CopyRecord]):
     """The index of the KV state that this node keeps: a `CopyRecord` for each session, oldest first."""
 
+    def renew(self, now: float, is_awaited: Callable[[CopyRecord], bool]) -> list[SessionId]:
+        """Restart the retention of the ended records that a request waits to restore, and return their sessions.
+
+        Each is renewed after half of `FAILOVER_GRACE_S`, so that an engine never counts its KV cache as dispensable.
+        """
+        ended = (one for one in self.values() if not one.writers and now >= one.closed_at + FAILOVER_GRACE_S / 2)
+        renewed = list(filter(is_awaited, ended))
+        for one in renewed:
+            one.closed_at, one.until = now, max(one.until, now + FAILOVER_GRACE_S)
+        return [one.session for one in renewed]
+
     def expire(self, now: float, directory: Directory, running: Container[SessionId] = ()) -> list[SessionId]:
         """Remove and return the sessions that have expired, exceed the limit, or came from a rejected node.
 
@@ -67,7 +77,7 @@ class Catalog(dict[SessionId, CopyRecord]):
         """
 
         def value(one: CopyRecord) -> tuple[int, float]:
-            may_fail_over = now < one.closed_at + MIN_RETENTION_S
+            may_fail_over = now < one.closed_at + FAILOVER_GRACE_S
             return max(one.parts.values(), default=0) if may_fail_over else -1, one.closed_at
 
         ended = [one for one in self.values() if not (one.writers or one.session in running)]

@@ -12,6 +12,7 @@ import trio
 from meshd.background_policy import Activity
 from meshd.chain.context import context_after_failure
 from meshd.chain.relay.hop import HopSession
+from meshd.chain.replication.catalog import CopyRecord
 from meshd.chain.replication.messages import CopyOffer
 from meshd.chain.replication.placement import compatible
 from meshd.chain.replication.sender import PIECE_BYTES, PROTECTED_LAG_TOKENS, CopySender
@@ -159,11 +160,19 @@ class CopyService:
     def _expire(self) -> None:
         """Drop the replicated KV caches that have expired or came from a node that has since failed verification.
 
-        This runs whenever the member list is published, which is at least once a second.
+        The caches of waiting requests are renewed. This runs whenever the member list is published, which is at least
+        once a second.
         """
-        for session in self.standby.catalog.expire(trio.current_time(), self._roster.directory, self._hops.sessions):
+        catalog, now = self.standby.catalog, trio.current_time()
+        expired = catalog.expire(now, self._roster.directory, self._hops.sessions)
+        for session in (*expired, *catalog.renew(now, self._is_awaited)):
             for engine in self._copying_engines():
-                engine.end_copy(session, keep=False)
+                engine.end_copy(session, keep=session in catalog)
+
+    def _is_awaited(self, record: CopyRecord) -> bool:
+        """Return whether a session runs on this node, and has yet to restore some layers of its replicated KV cache."""
+        running = [hop.layers for hop in self._hops if hop.session == record.session and hop.have]
+        return record.session in self._hops.sessions and not all(any(map(p.overlaps, running)) for p in record.parts)
 
     # --- preemption ---------------------------------------------------------------------------------------------------
 

@@ -10,14 +10,14 @@ from typing import Final
 
 import trio
 
-from meshd.chain.replication.catalog import MIN_RETENTION_S, Catalog, CopyRecord, matches
+from meshd.chain.replication.catalog import Catalog, CopyRecord, matches
 from meshd.chain.replication.messages import Ack, CopyOffer, Fragment
 from meshd.chain.replication.settings import CopySettings
 from meshd.chain.steps import WINDOW_ROWS
 from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.errors import BadTensor, Busy
 from meshd.inference.breakpoints import Marks
-from meshd.inference.engine import BeginCopy, Engine, MarkCopy, StorePiece
+from meshd.inference.engine import FAILOVER_GRACE_S, BeginCopy, Engine, MarkCopy, StorePiece
 from meshd.links.interface import Stream
 from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import MB, NodeId, SessionId
@@ -121,7 +121,7 @@ class Standby:
                 reused = holding.transcript.chat or holding.transcript.prompt_len >= BLOCK_TOKENS
                 keep_s = self._settings.keep_s if reused else 0.0
                 holding.closed_at = trio.current_time()
-                holding.until = holding.closed_at + max(MIN_RETENTION_S, keep_s)
+                holding.until = holding.closed_at + max(FAILOVER_GRACE_S, keep_s)
             self._writers -= Counter([copy])
             if copy not in self._writers:
                 engine.end_copy(offer.session, keep=offer.session in self.catalog)
@@ -134,7 +134,7 @@ class Standby:
             if have := await engine.begin_copy(BeginCopy(offer.session, offer.layers, 0, base.session, shared)):
                 if not base.writers and shared > base.transcript.prompt_len - BLOCK_TOKENS:
                     # The new entry supersedes the old one, which can expire early.
-                    base.until = min(base.until, trio.current_time() + MIN_RETENTION_S)
+                    base.until = min(base.until, trio.current_time() + FAILOVER_GRACE_S)
                 return have
         return await engine.begin_copy(BeginCopy(offer.session, offer.layers))
 

@@ -121,6 +121,39 @@ async def test_chats_in_a_full_pipeline_take_turns_and_recompute_nothing(layers,
         assert max(rows) <= FEW
 
 
+@pytest.mark.usefixtures("disks")
+@virtual
+async def test_the_engine_learns_that_a_chat_still_waits_for_its_restore(monkeypatch):
+    kept_at = []
+    end_copy = HashEngine.end_copy
+
+    def record(engine, session, *, keep):
+        kept_at.extend([trio.current_time()] * keep)
+        end_copy(engine, session, keep=keep)
+
+    async def publish(roster):
+        while True:
+            await trio.sleep(0.1)
+            roster.changed.emit(roster.directory)
+
+    monkeypatch.setattr(HashEngine, "end_copy", record)
+    monkeypatch.setattr("meshd.chain.replication.catalog.FAILOVER_GRACE_S", 1.0)
+    async with room_of(WHOLE) as room, trio.open_nursery() as nursery:
+        add = room.add
+
+        async def add_and_publish(number, *more, **options):
+            await add(number, *more, **options)
+            nursery.start_soon(publish, room.nodes[number].copies._roster)
+
+        room.add = add_and_publish
+        stall_ms, *_ = await fail_over_to_a_full_replica(room, WHOLE, (1,), (2,), is_older=False)
+        renewals = len(kept_at)
+        await trio.sleep(5)
+        nursery.cancel_scope.cancel()
+    assert renewals >= stall_ms // 1000 > 1
+    assert len(kept_at) <= renewals + 1
+
+
 @virtual
 async def test_a_chat_that_cannot_be_swapped_out_is_recomputed(monkeypatch):
     monkeypatch.setattr(HashEngine, "store", AsyncMock(side_effect=Busy("the disk is full")))

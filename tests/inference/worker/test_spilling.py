@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
 from meshd.errors import Busy
-from meshd.inference.engine import BeginCopy, StorePiece
+from meshd.inference.engine import FAILOVER_GRACE_S, BeginCopy, StorePiece
 from meshd.inference.worker.copying_stage import StateRows
 from meshd.inference.worker.kv.block_pool import Heads
 from meshd.inference.worker.kv.block_table import BlockStore
-from meshd.inference.worker.kv.ledger import COPIES, FAILOVER_GRACE_S, LIVE_CHAT_TTL_S, KvLedger
+from meshd.inference.worker.kv.ledger import COPIES, LIVE_CHAT_TTL_S, KvLedger
 from meshd.inference.worker.kv.records import SpillFailed
 from meshd.inference.worker.kv.replication_store import ReplicationStore
 from meshd.inference.worker.kv.spill_file import SpillFile

@@ -25,6 +25,7 @@ from itertools import count, takewhile
 from typing import Final, cast
 
 from meshd.errors import Busy
+from meshd.inference.engine import FAILOVER_GRACE_S
 from meshd.inference.misses import EvictionCause
 from meshd.inference.worker.stage import PooledStage
 from meshd.models.sizes.kv_budget import kv_bytes_after_states
@@ -37,9 +38,6 @@ LIVE_CHAT_TTL_S: Final = 900.0
 LIVE_CHATS: Final = 8  # A chat with only one turn counts as live only while it is among this many latest such chats.
 # This many slots for recurrent state checkpoints are kept available for the end of the prompt being prefilled.
 _TURN_CHECKPOINTS: Final = 3
-# If a session's replication ended within this time, its node may have failed, and its KV may still be needed for
-# failover.
-FAILOVER_GRACE_S: Final = 60.0
 # Migrating sessions may buffer this much KV in total, which is not charged to the budget.
 MIGRATION_BUFFER_BYTES: Final = 40 << 20
 

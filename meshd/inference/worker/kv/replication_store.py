@@ -16,12 +16,12 @@ from msgspec import structs
 
 from meshd.errors import BadTensor, Busy
 from meshd.inference.breakpoints import Marks, marks_up_to
-from meshd.inference.engine import BeginCopy, MarkCopy, StorePiece
+from meshd.inference.engine import FAILOVER_GRACE_S, BeginCopy, MarkCopy, StorePiece
 from meshd.inference.misses import EvictionCause
 from meshd.inference.worker.copy_pieces import PieceFormat
 from meshd.inference.worker.copying_stage import StateFormat
 from meshd.inference.worker.kv.block_table import BlockStore
-from meshd.inference.worker.kv.ledger import FAILOVER_GRACE_S, Account, KvLedger, Loss, Use
+from meshd.inference.worker.kv.ledger import Account, KvLedger, Loss, Use
 from meshd.inference.worker.kv.records import QUEUE_BYTES, RecordFile, SpillFailed, SpillSpaceShort
 from meshd.inference.worker.kv.replicated_cache import ReplicatedCache, ReplicatedLayer
 from meshd.inference.worker.kv.retention import SnapshotRetention
