@@ -442,6 +442,7 @@ class Offer:
     spare_disk: SpareDisk | None = None
     # This is the reason why the node stores no spare: a `NoSpare` value, or an unknown value from a newer release.
     no_spare: str = ""
+    can_spare: bool = False  # The node has no layers of the model, but would keep spares beside any that it gets.
     # These layer ranges are on the node's disk, and can run from there if no node loads them into memory (see
     # `hosting/spares/pooled_models.py`).
     stored: tuple[LayerRange, ...] = ()

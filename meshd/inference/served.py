@@ -54,6 +54,7 @@ class ServedModel:
     # layer ranges on its disk.
     no_spare: str = ""
     stored: tuple[LayerRange, ...] = ()
+    can_spare: bool = False  # The settings and the model's format allow spares.
     # If set, a user has allowed layers that do not fit in memory to run from disk as spares.
     may_overflow: bool = False
     # If set, the cluster once held the whole model in memory, but now has to run some layers from disk.
@@ -129,6 +130,9 @@ class ServedModel:
         self.spares_coming = tuple(coming)
         self.spare_disk = disk
 
+    def allow_spares(self, *, allowed: bool) -> None:
+        self.can_spare = allowed
+
     def take_stored(self, stored: Iterable[LayerRange], no_spare: str = "") -> None:
         self.stored = tuple(sorted(sorted(stored, key=len)[-MAX_STORED:]))
         self.no_spare = no_spare
@@ -198,6 +202,7 @@ class ServedModel:
             spares=(*map(self._offered_spare, self.spares.values()), *map(Spare, self.spares_coming)),
             spare_disk=self.spare_disk,
             no_spare=self.no_spare,
+            can_spare=self.can_spare and self.engine is None,
             stored=self.stored,
             overflows=self.overflows,
             divided=self.local.divided,

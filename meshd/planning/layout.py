@@ -49,6 +49,7 @@ class PlannedModel:
     - ``dedicated`` prevents eviction. It is set if the model is served by an older node that cannot request a reload.
     - ``stored`` gives the layers that each node last held, and ``resuming`` lists the nodes that served those layers
       until a recent restart.
+    - ``can_spare`` lists the nodes without layers that would keep spares beside a shard.
     """
 
     digest: str
@@ -64,6 +65,7 @@ class PlannedModel:
     stored: Mapping[NodeId, LayerRange] = field(default_factory=dict)
     resuming: frozenset[NodeId] = frozenset()
     overflows: bool = False  # If this is true, layers that do not fit in memory may run from disk.
+    can_spare: frozenset[NodeId] = frozenset()
 
     @property
     def resumed_share(self) -> float:
@@ -184,6 +186,7 @@ def _model(digest: str, members: list[Member], footprint: Footprint | None) -> P
         stored={node: residence.stored for node, residence in known.items() if residence.stored},
         resuming=frozenset(node for node, residence in known.items() if residence.resuming),
         overflows=any(m.advert.offer.overflows for m in members),
+        can_spare=frozenset(m.node_id for m in members if m.advert.offer.can_spare),
     )
 
 

@@ -13,6 +13,7 @@ carries out the node's own part. A room with one model follows the same steps, b
 5. Devices that still hold nothing get extra replicas. Leftover memory on other devices becomes KV cache.
 6. The default model outranks models that are in no greater demand. It evicts their surplus replicas to gain a replica
    or a longer context. For a longer context, it also takes free memory beside them.
+7. If one node alone holds the default model, another node loads a shard beside its own models, and so keeps a spare.
 
 `assign` partitions the layers in every step, but ranges that are already on disk are kept unless a new partition is
 better by the margin. A shard is never evicted during its time slice (``pinned_by_turn``). A model that needs its memory
@@ -23,7 +24,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, product
 from typing import Final
 
 from meshd.models.sizes.kv_budget import tokens_held
@@ -36,7 +37,7 @@ from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.planning.token_time import speeds_matter, token_us
 from meshd.status.coverage import counts
-from meshd.vocabulary import MB, Demand, GpuMemory, NodeId
+from meshd.vocabulary import MB, Demand, GpuMemory, LayerRange, NodeId
 
 MAX_REPLICAS_ADDED: Final = 8  # Limiting the replicas added per plan bounds the planning time in a large room.
 
@@ -58,7 +59,8 @@ def plan(layout: Layout, settings: ElectionSettings) -> Layout:
     default = next((model for model in covered if model.position == 0), None)
     if default is None:
         return goal
-    return _add_default_shards(_extend_default_context(goal, layout, default, settings), default, settings)
+    goal = _add_default_shards(_extend_default_context(goal, layout, default, settings), default, settings)
+    return _protect_default(goal, layout, default, settings)
 
 
 def layout_if_requested(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout | None:
@@ -253,15 +255,20 @@ def _extend_default_context(goal: Layout, before: Layout, default: PlannedModel,
 
     Nothing is evicted unless the gain exceeds `settings.margin`.
     """
-    nodes = {part.node for part in goal.parts if part.digest == default.digest}
+    nodes = frozenset(part.node for part in goal.parts if part.digest == default.digest)
+    leaving = _yielding_to_default(goal, before, default, nodes)
+    return _longer(goal.changed(without=leaving), goal, default, settings) if leaving else goal
+
+
+def _yielding_to_default(
+    goal: Layout, before: Layout, default: PlannedModel, nodes: frozenset[NodeId]
+) -> list[ModelPart]:
+    """Return the surplus replicas on ``nodes`` that the default model may evict."""
     others = [other for other in _others(goal, default) if _should_yield(other, default)]
-    surplus = [
-        part for other in others for part in _dispensable(goal, other, replace(default, nodes=frozenset(nodes)), 1)
-    ]
+    surplus = [part for other in others for part in _dispensable(goal, other, replace(default, nodes=nodes), 1)]
     # Shards that are protected from eviction stay, unless this plan has only just added them. Those are not loaded yet,
     # so dropping them costs nothing.
-    leaving = [part for part in surplus if not (part.pinned_by_turn and part in before.parts)]
-    return _longer(goal.changed(without=leaving), goal, default, settings) if leaving else goal
+    return [part for part in surplus if not (part.pinned_by_turn and part in before.parts)]
 
 
 def _add_default_shards(goal: Layout, default: PlannedModel, settings: ElectionSettings) -> Layout:
@@ -276,6 +283,43 @@ def _add_default_shards(goal: Layout, default: PlannedModel, settings: ElectionS
     for node in sorted((default.nodes - holders) & default.stored.keys()):
         goal = _longer(_resumed(goal, default, footprint, {node}, settings), goal, default, settings)
     return goal
+
+
+def _protect_default(goal: Layout, before: Layout, default: PlannedModel, settings: ElectionSettings) -> Layout:
+    """Give a second node a shard of the default model, because a node keeps spares only beside layers of their model.
+
+    Surplus replicas make way if necessary. The step waits until nothing else loads, because a whole replica may become
+    possible, which the shard would then block.
+    """
+    holders = {part.node for part in goal.parts if part.digest == default.digest}
+    if len(holders) > 1 or settings.target_replicas < 2:
+        return goal
+    for evicts, node in product((False, True), sorted((default.can_spare & default.nodes) - holders)):
+        rest = goal.changed(without=_yielding_to_default(goal, before, default, frozenset([node])) if evicts else ())
+        if after := _with_harmless_shard(rest, default, node, settings):
+            return after if all(part.serving for part in rest.parts) else goal
+    return goal
+
+
+def _with_harmless_shard(
+    layout: Layout, model: PlannedModel, node: NodeId, settings: ElectionSettings
+) -> Layout | None:
+    """Add the largest shard that fits on ``node`` and shortens no other model's context by `settings.margin`, if any.
+
+    The shard ends with the output head, which a spare would have to read in full for every token.
+    """
+    if (footprint := model.footprint) is None:
+        return None
+    sizes = Sizes(footprint.spec, footprint.stride)
+    devices = [each for each in _devices(layout, model, footprint, {node}, settings) if each.node_id == node]
+    others = [(other, context_in(layout, other, settings)) for other in _others(layout, model)]
+    for start in footprint.spec.boundaries(footprint.stride)[:-1]:
+        layers = LayerRange(start, model.num_layers)
+        if any(fits(sizes, device, layers, settings) for device in devices):
+            after = _adding(layout, model, footprint, {node: Decision(layers, "thin")})
+            if all(context_in(after, other, settings) * (1.0 + settings.margin) >= tokens for other, tokens in others):
+                return after
+    return None
 
 
 def _should_yield(other: PlannedModel, model: PlannedModel) -> bool:

@@ -15,7 +15,7 @@ from meshd.planning.forecast import plan_models
 from meshd.planning.layout import EMPTY, Layout, ModelPart, PlannedModel
 from meshd.planning.node_memory import budget_bytes, kv_shares
 from meshd.planning.outlook import PEER_STEP_TIMEOUT_S, Outlook
-from meshd.planning.planner import layout_if_requested, plan
+from meshd.planning.planner import context_in, layout_if_requested, plan
 from meshd.planning.room import Room, RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import MB, Demand, LayerRange
@@ -242,6 +242,52 @@ def test_a_device_with_another_model_takes_back_its_shard_only_for_a_longer_cont
     goal = plan(layout, S)
     assert [(part.node, part.layers) for part in goal.parts - layout.parts] == [("a", first)] * is_taken
     assert plan(goal, S) == goal
+
+
+def lone_default(*others, can_spare="b", **more):
+    """Return a room in which node "a" holds the default model, and the smaller node "b" does not."""
+    return room(
+        [13, 10], [model(12, can_spare=frozenset(can_spare)), model(3, position=1, **more)], whole("a", 12), *others
+    )
+
+
+def test_a_node_with_other_models_loads_a_shard_so_that_it_can_keep_a_spare():
+    layout = lone_default(whole("b", 3))
+    goal = plan(layout, S)
+    assert [(part.node, part.layers) for part in goal.parts - layout.parts] == [("b", LayerRange(5, 12))]
+    assert plan(goal, S) == goal
+
+
+@pytest.mark.parametrize(
+    ("layout", "changes"),
+    [
+        (lone_default(whole("b", 3), can_spare=""), {}),
+        (lone_default(whole("b", 3, serving=False)), {}),
+        (lone_default(whole("b", 3)), {"target_replicas": 1}),
+    ],
+    ids=["no spares", "still loading", "one replica"],
+)
+def test_no_shard_is_loaded_for_a_spare(layout, changes):
+    assert plan(layout, replace(S, **changes)) == layout
+
+
+def test_a_surplus_replica_makes_way_for_that_shard_and_stays_away():
+    models = [model(12, can_spare=frozenset("b")), model(3, position=1)]
+    kept = room([15, 3], models, whole("a", 12), whole("a", 3))
+    goal = plan(kept.changed(adding=[whole("b", 3)]), S)
+    assert goal.of_node("b") == {"12": LayerRange(9, 12)}
+    assert plan(kept, S) == plan(goal, S) == goal
+
+
+def test_that_shard_hardly_shortens_another_model_s_context():
+    devices = {node: RoomDevice(node, mb, 1.0) for node, mb in (("a", 400), ("b", 600))}
+    default = model(300, devices=devices, can_spare=frozenset("b"))
+    other = PlannedModel("chat", 30, frozenset("b"), Footprint(chat := spec()), devices=devices, position=1)
+    part = ModelPart("b", "chat", chat.whole, chat.weight_bytes(chat.whole), serving=True)
+    layout = room([each.budget(S) // MB for each in devices.values()], [default, other], whole("a", 300), part)
+    goal = plan(layout, S)
+    assert 0 < len(goal.of_node("b")["300"]) < layout.free_bytes["b"] // MB
+    assert context_in(goal, other, S) * (1 + S.margin) >= context_in(layout, other, S)
 
 
 def test_the_ranges_that_disks_hold_win_unless_one_no_longer_fits():

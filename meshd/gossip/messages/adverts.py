@@ -140,6 +140,7 @@ class _Advert(Struct, omit_defaults=True):
     spares: Annotated[tuple[Spare, ...], Meta(max_length=MAX_SPARES)] = field(name="Z", default=())
     spare_disk: SpareDisk | None = field(name="Y", default=None)
     no_spare: _Word = field(name="W", default="")
+    can_spare: bool = field(name="cs", default=False)
     stored: Annotated[tuple[LayerRange, ...], Meta(max_length=MAX_STORED)] = field(name="U", default=())
     overflows: bool = field(name="O", default=False)
     divided: bool = field(name="X", default=False)
@@ -352,6 +353,7 @@ def _pack_offer(offer: Offer) -> _Advert:
         spares=offer.spares,
         spare_disk=offer.spare_disk,
         no_spare=offer.no_spare,
+        can_spare=offer.can_spare,
         stored=offer.stored,
         overflows=offer.overflows,
         divided=offer.divided,
@@ -397,6 +399,7 @@ def _offer(read: _Advert) -> Offer:
         spares=read.spares,
         spare_disk=read.spare_disk,
         no_spare=read.no_spare,
+        can_spare=read.can_spare,
         stored=read.stored,
         overflows=read.overflows,
         divided=read.divided,

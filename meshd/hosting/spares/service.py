@@ -525,6 +525,7 @@ class SpareService:
         coming = [spare.layers for spare in announced if spare.engine is None]
         self._served.take_spares(_engines(announced), coming, self._disk)
         self._served.take_stored(self._stored, self._no_spare)
+        self._served.allow_spares(allowed=self._store.enabled and self._store.can_run)
         if self._served.offers() != before:
             self._served.changed.emit()
 

@@ -324,3 +324,17 @@ async def test_fetching_a_spare_rests_while_the_room_is_in_use(script):
             while len(rests_s) < 3:
                 await trio.sleep(1.0)
     assert rests_s == [20, 27, 0]
+
+
+@story
+async def test_a_node_that_holds_another_model_protects_the_default_model(script):
+    large = script.add(170, *SPARES, models=(A, 4))
+    await script.until(lambda: script.room.replicas(A))
+    await script.answered(large, A)
+    small = script.add(120, *SPARES, models=(A, 4))
+    await script.until(lambda: small.host and spares(small))
+    await trio.sleep(2)
+    assert script.room.replicas(4)
+    wish = await answer_during(script, small, large.kill)
+    assert on_disk(wish.final)
+    assert max(each["replayed_tokens"] for each in wish.final["recoveries"]) <= 16
