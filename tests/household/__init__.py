@@ -1,6 +1,6 @@
 """A randomised test of real daemons with the real engine, memory limits and the default settings.
 
 `history` turns a seed into devices, requests and faults, and `runner` plays them in a `home`. `invariants` judges what
-happened, and `known_failures` lists the violations that are still expected. Each seed enables only some features, as in
-"Swarm Testing" (Groce et al., 2012), because a feature that is always on can hide the faults of others.
+happened. Each seed enables only some features, as in "Swarm Testing" (Groce et al., 2012), because a feature that is always
+on can hide the faults of others.
 """

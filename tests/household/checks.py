@@ -63,7 +63,7 @@ def unhealed(home):
         for key in ("missing", "loading", "not_admitted", "spare_pending"):
             if hive.get(key):
                 return f"{device.name} reports {key} {hive[key]}"
-        if _unprotected(hive) and not displaced_spares(home):
+        if _unprotected(hive) and not lacks_released_spare(home):
             return f"{device.name} knows no spare for {_unprotected(hive)}: {hive.get('no_spare')}"
         if not context_of(device):
             return f"{device.name} advertises no context"
@@ -76,15 +76,19 @@ def _unprotected(hive):
 
 
 def displaced_spares(home):
-    """A node keeps spares only beside layers of the same model, so waiting cannot help once other models have displaced those."""
+    """Return the nodes without layers of the chat model, if other models have left it on one node. They keep no spares."""
     loaded = {
         device.name: [model["model"] for model in (device.get("/status") or {}).get("models", ()) if model["layers"]]
         for device in home.devices
     }
     holders = [name for name, models in loaded.items() if CHAT in models]
-    if len(holders) == 1 and all(loaded.values()):
-        return f"{holders[0]} has no spare, because all other nodes hold only other models"
-    return ""
+    is_displaced = len(holders) == 1 and all(loaded.values())
+    return [device for device in home.devices if is_displaced and device.name not in holders]
+
+
+def lacks_released_spare(home):
+    """Return whether only a released node could keep the missing spare. It loads no shard for that purpose."""
+    return bool(home.released) and displaced_spares(home) == home.released
 
 
 def lost_context(home, before):

@@ -114,6 +114,7 @@ class Home(contextlib.ExitStack):
     def __init__(self):
         super().__init__()
         self.devices = []
+        self.released = []  # These devices run an older meshd.
         self._offline = []
 
     def build(self, memory_mb, codes, logs):

@@ -14,7 +14,6 @@ from meshd.cli.local_room import LocalRoom
 from tests.household import apps, checks
 from tests.household.home import OVERHEAD_MB, Home, running
 from tests.household.invariants import Violation, judge_log, judge_recovery, judge_response
-from tests.household.known_failures import known_failure
 from tests.household.models import CHAT, SIDE_MODELS, copy_uncached, weights_mb
 from tests.household.step import Exchange, StepPlayer, in_background
 from tests.rooms import TORCH_PATIENCE_S, until
@@ -34,7 +33,6 @@ class Outcome:
 
     trace: list[str] = field(default_factory=list)
     violations: list[Violation] = field(default_factory=list)
-    known: list[Violation] = field(default_factory=list)
     meetings: list[set[str]] = field(default_factory=list)
 
 
@@ -88,6 +86,7 @@ class Runner:
         memory_mb = [OVERHEAD_MB + shard_mb + kv_mb for kv_mb in history.kv_mb]
         memory_mb[0] += _SIDE_MODEL_MB * sum(map(history.uses, SIDE_MODELS))
         home.build(memory_mb, codes, logs)
+        home.released = home.devices[len(codes) - has_neighbour :]
         self._ours = home.devices[: len(codes) - has_neighbour]
         self._oom_kills = dict.fromkeys(home.devices, 0)
         for device in home.devices[:1] if "weights from peers" in history.settings else home.devices:
@@ -221,8 +220,8 @@ class Runner:
             self._note("the released neighbour has given up context for a lost node's layers")
         elif self._models == {CHAT}:
             self._expect("healing", partial(checks.lost_context, self._home, self._context))
-        if displaced := checks.displaced_spares(self._home):
-            self._report(Violation("no spare", displaced))
+        if checks.lacks_released_spare(self._home):
+            self._note("the released neighbour holds only other models, and so keeps no spare")
         self._context = min(until(partial(checks.context_of, each), "a context") for each in self._ours)
         hive = checks.hive_of(self._ours[0])
         contexts = f"a context of {self._context}, of which {hive.get('context_after_failure')} survive a failure"
@@ -261,12 +260,7 @@ class Runner:
             raise _Broken
 
     def _report(self, violation):
-        if violation is None:
-            return
-        if known := known_failure(violation):
-            self._outcome.known.append(violation)
-            self._note(f"known failure: {violation} (needs {known.needs})")
-        else:
+        if violation is not None:
             self._outcome.violations.append(violation)
             self._note(f"VIOLATION: {violation}")
 

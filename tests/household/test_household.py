@@ -70,9 +70,8 @@ def checked_out(commit, folder):
 
 def summary(outcomes):
     steps = sum(len(outcome.meetings) for outcome in outcomes)
-    new = Counter(each.invariant for outcome in outcomes for each in outcome.violations)
-    known = Counter(each.invariant for outcome in outcomes for each in outcome.known)
-    return f"{len(outcomes)} seeds, {steps} steps. Violations: {dict(new)}. Known failures: {dict(known)}"
+    violations = Counter(each.invariant for outcome in outcomes for each in outcome.violations)
+    return f"{len(outcomes)} seeds, {steps} steps. Violations: {dict(violations)}"
 
 
 def coverage(outcomes):

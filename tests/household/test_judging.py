@@ -7,8 +7,7 @@ import pytest
 from tests.household import apps
 from tests.household.apps import Request, Response
 from tests.household.history import history_of, pairs_never_met
-from tests.household.invariants import Circumstances, Violation, judge_log, judge_recovery, judge_response
-from tests.household.known_failures import known_failure
+from tests.household.invariants import Circumstances, judge_log, judge_recovery, judge_response
 
 EXPECTED = Response("abc", "length", logprobs=[-1.0, -2.0, -3.0])
 
@@ -87,9 +86,3 @@ def test_a_failover_may_recompute_what_was_not_yet_replicated():
 def test_a_traceback_is_found_between_events():
     assert judge_log("d0", "{}\nWARNING slow\n{}\n") is None
     assert judge_log("d0", "{}\nTraceback (most recent call last):\nKeyError\n{}\n").detail.endswith("KeyError")
-
-
-def test_a_known_failure_excuses_nothing_else():
-    assert known_failure(Violation("no spare", "d0 has no spare, because all other nodes hold only other models"))
-    assert not known_failure(Violation("recomputation", "a replica recomputed 380 tokens and restored 0 (slow)"))
-    assert not known_failure(Violation("OOM kill", "1 on d0"))
