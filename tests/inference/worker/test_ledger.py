@@ -277,6 +277,16 @@ def test_weights_are_shed_for_sessions_and_live_chats_but_not_for_old_prompts():
     assert not node.pool.shed_bytes
 
 
+def test_weights_are_shed_for_the_latest_chat_even_in_a_flood_of_single_requests():
+    node = Node()
+    for chat in range(8):
+        node.turn(chat, 3000)
+    node.ledger.limit_bytes = -1000
+    node.ledger.sheds = True
+    node.turn(8, 10_000)
+    assert node.turn(8, 10_100).have == 10_020
+
+
 def test_without_a_spare_only_a_running_or_the_latest_chat_sheds_weights():
     node = Node()
     node.ledger.limit_bytes = 6000

@@ -208,12 +208,9 @@ class KvLedger:
         """The space that the engine has if the machine has enough memory."""
         if self.limit_bytes is None:
             return self.budget_bytes
-        kept_bytes = 0
-        if self.keeps_chats:
-            kept_bytes = min(self.budget_bytes, self._firm_bytes + self.total(Use.CHECKPOINTS))
-        elif self.sheds:  # Other chats must not slow a response down, but the latest one is kept for its next turn.
-            kept_bytes = self._latest_bytes
-        return max(self.limit_bytes, kept_bytes)
+        live_bytes = min(self.budget_bytes, self._firm_bytes + self.total(Use.CHECKPOINTS)) if self.keeps_chats else 0
+        # The latest chat is kept for its next turn, even if it does not count as live.
+        return max(self.limit_bytes, live_bytes, self._latest_bytes if self.sheds else 0)
 
     @property
     def free_bytes(self) -> int:
