@@ -281,6 +281,8 @@ def test_weights_are_shed_for_the_latest_chat_even_in_a_flood_of_single_requests
     node = Node()
     for chat in range(8):
         node.turn(chat, 3000)
+    node.turn(7, 3030)
+    node.turn(6, 12_000)
     node.ledger.limit_bytes = -1000
     node.ledger.sheds = True
     node.turn(8, 10_000)

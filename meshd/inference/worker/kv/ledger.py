@@ -208,9 +208,12 @@ class KvLedger:
         """The space that the engine has if the machine has enough memory."""
         if self.limit_bytes is None:
             return self.budget_bytes
-        live_bytes = min(self.budget_bytes, self._firm_bytes + self.total(Use.CHECKPOINTS)) if self.keeps_chats else 0
-        # The latest chat is kept for its next turn, even if it does not count as live.
-        return max(self.limit_bytes, live_bytes, self._latest_bytes if self.sheds else 0)
+        kept_bytes = 0
+        if self.keeps_chats:
+            kept_bytes = min(self.budget_bytes, self._firm_bytes + self.total(Use.CHECKPOINTS))
+        elif self.sheds:  # Other chats must not slow a response down, but the latest one is kept for its next turn.
+            kept_bytes = self._latest_bytes
+        return max(self.limit_bytes, kept_bytes)
 
     @property
     def free_bytes(self) -> int:
@@ -274,9 +277,10 @@ class KvLedger:
     def _live_chats(self) -> list[Account]:
         """Return the cached chats that are likely to continue.
 
-        First turns are excluded while one-off requests flood the cache.
+        First turns are excluded while one-off requests flood the cache. An engine that sheds weights still counts the
+        latest, which may just have failed over, and would be slow to prefill again.
         """
-        first_turns = 0 if self._is_flooded else LIVE_CHATS
+        first_turns = int(self.sheds) if self._is_flooded else LIVE_CHATS
         recent = takewhile(lambda each: self.now < each.used_at + LIVE_CHAT_TTL_S, reversed(self._cached_by_age()))
         chats = (each for each in recent if not each.is_side_request)
         ranks = count()
