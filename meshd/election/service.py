@@ -59,6 +59,8 @@ class LastRange:
 
     layers: LayerRange
     loaded: bool = True
+    # If the node took these layers over from a lost peer, these were its own layers and the context that it keeps.
+    before_takeover: tuple[LayerRange, int] | None = None
 
 
 class ElectionService:

@@ -9,7 +9,9 @@ import contextlib
 import json
 import threading
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+
+import msgspec
 
 from meshd.election.service import LastRange
 from meshd.system.state_folder import write_whole
@@ -40,16 +42,22 @@ def write_last_range(state: Path, digest: str, last: LastRange) -> None:
 
 
 def _entry(digest: str, last: LastRange) -> dict[str, object]:
-    return {"digest": digest, "layers": last.layers.json(), "loaded": last.loaded}
+    entry: dict[str, object] = {"digest": digest, "layers": last.layers.json(), "loaded": last.loaded}
+    if last.before_takeover:
+        layers, tokens = last.before_takeover
+        entry["before_takeover"] = [layers.json(), tokens]
+    return entry
+
+
+def _last_range(entry: dict[str, Any]) -> LastRange:
+    before = msgspec.convert(entry.get("before_takeover"), tuple[LayerRange, int] | None)
+    return LastRange(LayerRange(*entry["layers"]), entry.get("loaded") is not False, before)
 
 
 def _read(state: Path) -> dict[str, LastRange]:
     """Return the saved layer ranges, keyed by model digest and with the newest first."""
     try:
         document = json.loads((state / RANGE_FILE).read_bytes())
-        return {
-            entry["digest"]: LastRange(LayerRange(*entry["layers"]), entry.get("loaded") is not False)
-            for entry in (document, *document.get("earlier", ()))
-        }
+        return {entry["digest"]: _last_range(entry) for entry in (document, *document.get("earlier", ()))}
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return {}

@@ -21,7 +21,7 @@ from meshd.config import Config
 from meshd.directory import Roster
 from meshd.election.elector import ASIDE, Elector, ReplicaState
 from meshd.election.room_view import Surroundings
-from meshd.election.service import ElectionService
+from meshd.election.service import ElectionService, LastRange
 from meshd.eventlog import EventLog
 from meshd.hosting.model import footprint_of
 from meshd.hosting.replica.disk_budget import DiskBudget
@@ -309,7 +309,8 @@ class Replica:
         # the layers.
         self._speeds = 0.0, 0.0
         # These are the layers and the context of the last engine before any takeover.
-        self._usual: tuple[LayerRange | None, int] = None, 0
+        self._usual: tuple[LayerRange | None, int] = (self._last and self._last.before_takeover) or (None, 0)
+        self._resumed_tokens = self._usual[1]  # The node kept this context until its restart.
         self.kv = ModelKv(local.spec, served, local.surveyed_states)
         self._progress = LoadingLog(log)
 
@@ -446,10 +447,12 @@ class Replica:
         """Return the context that the room had before this node took over a lost peer's layers, or 0.
 
         It is kept until the node has layers that need no more memory than before, or another model needs the memory.
-        Fewer layers can need more, because the first and the last come with other weights.
+        A restart does not end that. Fewer layers can need more, because the first and the last come with other weights.
         """
         layers, tokens = self._usual
-        kept = self.kv.kept_tokens or min(tokens, self._served.held_context)
+        kept = self.kv.kept_tokens or self._resumed_tokens or min(tokens, self._served.held_context)
+        if self._served.engine is not None:
+            self._resumed_tokens = 0
         if kept and layers and any(self._is_heavier(each, layers) for each in self.in_memory):
             return kept
         if (engine := self._served.engine) is not None and len(self.in_memory) == 1:
@@ -502,7 +505,7 @@ class Replica:
             pinned=config.layers,
             last=self._last,
             supervisor=self.supervisor,
-            remember=partial(write_last_range, config.state, spec.digest),
+            remember=self._remember,
             worker_bytes=self.footprint.worker_bytes,
             surroundings=partial(self._surroundings, settings),
         )
@@ -514,6 +517,11 @@ class Replica:
         finally:
             # The supervisor has closed the engine, and its memory goes to the other models now.
             self._served.take_stage(None, self._served.stage, self._served.claim)
+
+    def _remember(self, last: LastRange) -> None:
+        layers, _ = self._usual
+        before = (layers, self.kv.kept_tokens) if layers and self.kv.kept_tokens else None
+        write_last_range(self._config.state, self._local.spec.digest, replace(last, before_takeover=before))
 
     @property
     def _elector(self) -> Elector | None:

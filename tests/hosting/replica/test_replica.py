@@ -1,12 +1,14 @@
 """How a replica gets its KV memory, and which context it keeps. In virtual time."""
 
 from dataclasses import replace
+from functools import partial
 from unittest.mock import MagicMock
 
 import pytest
 import trio
 
 from meshd import config
+from meshd.election.service import LastRange
 from meshd.hosting.replica.placement import Placement
 from meshd.hosting.replica.replica import NodeMemory, Replica
 from meshd.models.hash_model import parse_hash_model
@@ -61,32 +63,50 @@ async def test_it_waits_for_a_pass_and_names_the_model_that_is_late(tmp_path, ca
     assert [text.startswith("hash:3 loads while hash:2 ") for text in caplog.messages] == [True] * warnings
 
 
+class Survivor:
+    """A replica of a model whose first layer comes with a projector. Its engines and its election are mocks."""
+
+    def __init__(self, state):
+        spec = parse_hash_model("hash:8").spec
+        with_projector = replace(spec, layer_bytes=(spec.layer_bytes[0] + 200 * MB, *spec.layer_bytes[1:]))
+        settings = config.as_given(["--state-dir", str(state)])
+        self.served = MagicMock(held_context=0, context_limit=0)
+        self.replica = Replica(
+            *(MagicMock(),) * 3,
+            config=settings,
+            local=LocalModel(with_projector),
+            placement=Placement(capacity_mb=1000),
+            served=self.served,
+            memory=NodeMemory(settings),
+            disk=None,
+            busy=bool,
+            longer_than=set,
+        )
+        self.replica.election = MagicMock()
+        kv = self.replica.kv = MagicMock(total_bytes=100 * MB, kept_tokens=0)
+        kv.keep_context = partial(setattr, kv, "kept_tokens")
+
+    def hold(self, *ends):
+        """Return the context that the replica keeps with these layers."""
+        layers = LayerRange(*ends)
+        self.served.engine.info.layers = layers
+        self.replica.election.elector.in_memory = [layers]
+        self.replica.resize(100 * MB, may_defer=False)
+        self.replica._remember(LastRange(layers))
+        return self.replica.kv.kept_tokens
+
+
 @pytest.mark.parametrize(("taken", "is_kept"), [((2, 8), True), ((0, 4), True), ((1, 5), False), ((3, 8), False)])
 def test_a_survivor_keeps_its_context_if_its_new_layers_need_more_memory(tmp_path, taken, is_kept):
-    spec = parse_hash_model("hash:8").spec
-    with_projector = replace(spec, layer_bytes=(spec.layer_bytes[0] + 200 * MB, *spec.layer_bytes[1:]))
-    settings = config.as_given(["--state-dir", str(tmp_path)])
-    served = MagicMock(held_context=0, context_limit=0)
-    replica = Replica(
-        *(MagicMock(),) * 3,
-        config=settings,
-        local=LocalModel(with_projector),
-        placement=Placement(capacity_mb=1000),
-        served=served,
-        memory=NodeMemory(settings),
-        disk=None,
-        busy=bool,
-        longer_than=set,
-    )
-    replica.election = MagicMock()
-    replica.kv = MagicMock(total_bytes=100 * MB, kept_tokens=0)
+    survivor = Survivor(tmp_path)
+    assert survivor.hold(3, 8) == 0
+    survivor.served.held_context = 2048
+    assert survivor.hold(*taken) == 2048 * is_kept
 
-    def hold(layers):
-        served.engine.info.layers = layers
-        replica.election.elector.in_memory = [layers]
-        replica.resize(100 * MB, may_defer=False)
-        return replica.kv.keep_context.call_args.args[0]
 
-    assert hold(LayerRange(3, 8)) == 0
-    served.held_context = 2048
-    assert hold(LayerRange(*taken)) == 2048 * is_kept
+def test_a_survivor_keeps_that_context_across_restarts_until_it_holds_its_own_layers(tmp_path):
+    survivor = Survivor(tmp_path)
+    survivor.hold(6, 8)
+    survivor.served.held_context = 2048
+    survivor.hold(3, 8)
+    assert [Survivor(tmp_path).hold(start, 8) for start in (3, 3, 6, 3)] == [2048, 2048, 0, 0]
