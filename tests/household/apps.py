@@ -54,6 +54,7 @@ class Response:
     error: str = ""
     ids: list[int] = field(default_factory=list)
     logprobs: list[float] = field(default_factory=list)
+    prompt_tokens: int = 0  # This is known only if the request has asked for its usage.
 
 
 def chat_request(label, api, messages, max_tokens=RESPONSE_TOKENS, **fields):
@@ -61,6 +62,9 @@ def chat_request(label, api, messages, max_tokens=RESPONSE_TOKENS, **fields):
     if api == "openai" and not fields:
         # Log probabilities also show an error that is too small to change a token.
         body["logprobs"] = True
+    if fields:
+        # Tools and images add tokens that only the node can count.
+        body["stream_options"] = {"include_usage": True}
     if api == "drafts":
         body["logit_bias"] = {TOKENS.index(letter): 100 for letter in "ab"}
     if api == "ollama":
@@ -139,6 +143,8 @@ def _read_event(event, response):
             response.text += (delta.get("content") or "") + "".join(text for call in calls for text in call.values())
             response.logprobs += [each["logprob"] for each in (choice.get("logprobs") or {}).get("content") or ()]
             response.finish = finish or response.finish
+        case {"choices": [], "usage": {"prompt_tokens": tokens}}:
+            response.prompt_tokens = tokens
         case {"message": {"content": text}, "done": _}:
             response.text += text
             response.finish = event.get("done_reason", "")

@@ -19,6 +19,7 @@ DISTURBANCES = (
 FEATURES = (*CACHES, *APIS, *SETTINGS, *SIDE_REQUESTS, *DISTURBANCES)
 # A step's second disturbance follows one of these events in the logs.
 EVENT_TRIGGERS = ("failover", "spare wakes", "migration", "claim")
+_REFUSED = ("compressed", "q8")  # meshd cannot quantise this cache, and says so.
 _STEPS = 4
 _CHATS = 3
 
@@ -118,18 +119,20 @@ def history_of(seed):
         )
 
     shares = sorted(min(100, rng.randint(15, 110)) / 100 for _ in range(_STEPS))
+    cache = rng.choice(list(PROJECTORS) if "image" in side_requests else ("dense", "dense", *CACHES))
     return History(
         seed=seed,
-        cache=rng.choice(list(PROJECTORS) if "image" in side_requests else ("dense", "dense", *CACHES)),
+        cache=cache,
         shards=shards,
         kv_mb=tuple(rng.randrange(130, 190, 10) for _ in range(devices)),
-        settings=settings,
+        settings=tuple(each for each in settings if (cache, each) != _REFUSED),
         steps=tuple(step(number, share) for number, share in enumerate(shares)),
     )
 
 
 def pairs_never_met(meetings):
     """Return the pairs of features that could meet, but are together in none of the sets in ``meetings``."""
-    impossible = {*combinations(CACHES, 2), *((cache, "image") for cache in CACHES if cache not in PROJECTORS)}
+    without_images = ((cache, "image") for cache in CACHES if cache not in PROJECTORS)
+    impossible = {*combinations(CACHES, 2), *without_images, _REFUSED}
     possible = (pair for pair in combinations(FEATURES, 2) if pair not in impossible)
     return [pair for pair in possible if not any(set(pair) <= met for met in meetings)]

@@ -5,7 +5,7 @@ import shutil
 import subprocess
 import time
 from collections import defaultdict
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 import httpx
@@ -171,7 +171,9 @@ class Runner:
         entry = self._rng.randrange(len(self._ours))
         for request in apps.side_requests(kind, self._rng):
             expected = self._ask_lone_node(request)
-            yield from (Exchange(request, entry, expected) for _ in range(apps.COPIES.get(kind, 1)))
+            tokens = expected.prompt_tokens + apps.RESPONSE_TOKENS if expected.prompt_tokens else request.tokens
+            counted = replace(request, tokens=tokens)
+            yield from (Exchange(counted, entry, expected) for _ in range(apps.COPIES.get(kind, 1)))
 
     def _ask_lone_node(self, request):
         task = in_background(apps.send, self._home.http, self._lone_url, request, apps.Response())
