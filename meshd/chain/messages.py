@@ -400,17 +400,19 @@ class Lost(_OfAttempt, frozen=True):
 
     ``passing`` marks a temporary condition. With FULL, other sessions or a draft model will free memory, and the
     request may wait indefinitely. With RESET, the sender has reconnected to ``node``, and only messages were lost. With
-    STALE, the node is restarting its engine.
+    STALE, the node is restarting its engine. A full hop is ``ahead`` if it keeps much more of the session's KV cache than
+    its standbys have, and so is worth waiting for.
     """
 
     KIND = "chain.lost"
-    SPARSE = ("passing",)
+    SPARSE = ("passing", "ahead")
 
     node: HexNodeId
     layers: LayerRange
     why: LossReason
     detail: Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)] = ""
     passing: bool = False
+    ahead: bool = False
 
     def to_wire(self) -> object:
         return structs.replace(self, detail=clip(self.detail[:MAX_DETAIL_CHARS]))

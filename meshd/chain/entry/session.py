@@ -24,7 +24,7 @@ Invariants:
 * Time during which this process is suspended counts neither as a peer's silence nor as a stall.
 * If every replica is full, the step is resent to wait in a hop's queue (`hops.py`). If the hop does not queue it, a new
   request is retried for `SLOT_WAIT_S`, and one that is already decoding for ``stall_s``.
-* A chat's next turn waits for a temporarily full hop that has the chat cached, even if another replica is free.
+* A request waits for a temporarily full hop that has its KV cache, if another replica would recompute much of that.
 * A node that takes over a second hop runs both separately, which needs no replay. If it lacks the memory, they are
   merged.
 * A spare runs only layers that no replica can. Once a replica is available, the request migrates to it as it would from
@@ -418,7 +418,8 @@ class Session:
             return []
         # Older releases do not say whether their engine is restarting, so a running response assumes that it is.
         is_restarting = lost.why is LossReason.STALE and (lost.passing or self._steps.begun)
-        self._rerouter.await_memory(lost.node, is_awaited=lost.passing and self._caches.has_chat_on(hop))
+        has_state = lost.ahead or self._caches.has_chat_on(hop)
+        self._rerouter.await_memory(lost.node, is_awaited=lost.passing and has_state)
         if lost.why is LossReason.ENGINE or is_restarting:
             self._rerouter.engine_lost(hop, lost.why, now)
         elif lost.passing:

@@ -38,6 +38,7 @@ from meshd.directory import Member, Roster
 from meshd.errors import Busy, MeshdError
 from meshd.eventlog import EventLog
 from meshd.inference.engine import BeginCopy, Computed, Engine, Export, Opening, Restore, StorePiece
+from meshd.inference.misses import NO_MEMORY
 from meshd.inference.schedule import same_ids
 from meshd.links.interface import Links, Stream
 from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
@@ -93,10 +94,13 @@ class StateLookup:
     ) -> CachedPrefix:
         """Open a session with the longest cached prefix from memory, disk or peers.
 
-        ``alive`` is called while a fetch makes progress.
+        ``alive`` is called while a fetch makes progress. A failover raises Busy if this node has much of the prompt, but
+        no memory for it yet. It then waits here, because another replica may have nothing.
         """
         opening = self._with_partial_block_reuse(engine, opening)
         kept = await self._open_here(engine, opening, wanted, adopt=True)
+        if kept.lost == NO_MEMORY and not kept.have and self._awaits_memory(engine, opening, wanted):
+            raise Busy("no memory for this chat's cached turns")
         kept = await self._wait_for_memory(engine, opening, wanted, kept, alive)
         kept = await self._load(engine, opening, wanted, kept, alive)
         layers = opening.layers
@@ -122,6 +126,13 @@ class StateLookup:
             if (parts := cover(found, layers)) != tried:
                 kept = await self._fetch(engine, opening, wanted, parts, kept=kept, alive=alive)
         return _with_breakpoint(kept, max([same, *(place.have for place in found)]))
+
+    def _awaits_memory(self, engine: Engine, opening: Opening, wanted: Transcript) -> bool:
+        """Return whether a failover depends on a long cached prefix, because it has no replicated KV cache of its own."""
+        hop = self._hops.hop(opening.session, opening.layers)
+        if hop is None or not hop.takes_over or opening.session in self._standby.catalog:
+            return False
+        return self._most_shared(engine, opening.session, wanted) >= thresholds.WAIT_TOKENS
 
     def _most_shared(self, engine: Engine, session: SessionId, wanted: Transcript) -> int:
         """Return the longest prefix that the prompt shares with any known session, even one whose state was evicted."""
@@ -180,6 +191,8 @@ class StateLookup:
             else:
                 if ask.running and not kept.have:
                     kept = CachedPrefix(0, crowded=max(end, kept.crowded))
+                elif not kept.have:
+                    kept = structs.replace(kept, lost=NO_MEMORY)
         # These stages finished during the lookup, so their KV state has moved into the prefix cache.
         ended = ran.difference(self._hops)
         if ended and not kept.have:

@@ -53,6 +53,7 @@ from meshd.chain.messages import (
     Void,
     drafts_accepted,
 )
+from meshd.chain.prefix_cache.thresholds import WAIT_TOKENS
 from meshd.chain.transcript import Transcript
 from meshd.inference.engine import Ran, Restore, Run
 from meshd.inference.images import Spans, cut_after, cut_before
@@ -483,14 +484,15 @@ class HopSession:
         self._want = None
         if why is LossReason.ROWS and sender is not None:
             return [Send(self.entry, Lost(self.session, attempt, *sender, why, detail), self.upstream)]
-        return [self._lost(attempt, why, detail, passing=passing)]
+        return [self._lost(attempt, why, detail, passing=passing, keeps_state=passing and bool(self.standbys))]
 
-    def preempted(self) -> list[Effect]:
+    def preempted(self, *, is_swapped: bool = False) -> list[Effect]:
         """Report to the entry node that a higher-priority session has preempted this hop."""
         # The stage was only building its KV cache for a planned migration, so there is no running route to notify.
         if self.attempt < 0:
             return []
-        return [self._lost(self.attempt, LossReason.FULL, "preempted by an earlier request", passing=True)]
+        detail = "preempted by an earlier request"
+        return [self._lost(self.attempt, LossReason.FULL, detail, passing=True, keeps_state=is_swapped)]
 
     def log_read(self, ticket: int, rows: bytes, now: float) -> list[Effect]:
         """Send the saved hidden states that the engine has read back.
@@ -785,10 +787,12 @@ class HopSession:
             source, origin = item.source, item.step.plan.origin
         return None if origin is None else (source, origin)
 
-    def _lost(self, attempt: int, why: LossReason, detail: str, *, passing: bool = False) -> Send:
-        return Send(
-            self.entry, Lost(self.session, attempt, self._self, self.layers, why, detail, passing), self.upstream
-        )
+    def _lost(
+        self, attempt: int, why: LossReason, detail: str, *, passing: bool = False, keeps_state: bool = False
+    ) -> Send:
+        is_ahead = keeps_state and self.final - self.replicated >= WAIT_TOKENS
+        lost = Lost(self.session, attempt, self._self, self.layers, why, detail, passing, is_ahead)
+        return Send(self.entry, lost, self.upstream)
 
     def _want_rows(
         self, key: tuple[int, int], source: NodeId, origin: LayerRange | None, upto: int, now: float

@@ -53,6 +53,7 @@ from meshd.chain.relay.hop import HopSession
 from meshd.chain.relay.memory_queue import Job, MemoryQueue, Priority
 from meshd.chain.transcript import Transcript
 from meshd.inference.engine import Computed, Ran
+from meshd.inference.misses import NO_MEMORY, EvictionCause
 from meshd.signals import Signal
 from meshd.vocabulary import Hop, LayerRange, NodeId, SessionId
 
@@ -434,7 +435,9 @@ class HopTable:
         state.transcript.mark(kept.parted_at)
         if job.layers not in state.hops:
             state.begun[job.layers] = kept.have
-        return Send(state.entry, Opened(job.session, job.attempt, job.layers, kept.have, kept.foreign, kept.lost))
+        # Entry nodes know only one reason for a miss that other sessions have caused.
+        lost = EvictionCause.SESSION if kept.lost == NO_MEMORY else kept.lost
+        return Send(state.entry, Opened(job.session, job.attempt, job.layers, kept.have, kept.foreign, lost))
 
     def _step(self, step: Step, source: NodeId, now: float) -> list[Effect]:
         if step.attempt <= self._ended.get(step.session, -1):
@@ -700,7 +703,7 @@ class HopTable:
         state, effects = self._sessions[session], list[Effect]()
         self.computing -= state.computing
         for hop in state.hops.values():
-            effects += hop.preempted()
+            effects += hop.preempted(is_swapped=state.swap is _SwapState.DONE)
             self._ignore_until(session, hop.attempt)
             self.ended.emit(hop)
         state.hops, state.begun, state.swap = {}, {}, _SwapState.NOT_STARTED

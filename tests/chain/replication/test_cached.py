@@ -9,6 +9,7 @@ import trio
 from meshd.errors import Busy
 from meshd.inference.hash_engine.engine import HashEngine
 from tests.chain.replication.rooms import BACK, FRONT, WHOLE, computed, room_of, virtual
+from tests.chain.room import spec
 from tests.chain.turns import pinned, said, turn
 
 LONG, SHORT = "Tell me more. " * 140, "Tell me more. " * 6
@@ -24,11 +25,7 @@ async def first_turn(room, question=LONG, **more):
 async def replayed(room, history, victim=2, route=(1, 2), **more):
     """The tokens that a death at the fourth token of the next turn costs, if nothing is copied of that turn."""
     await trio.sleep(IDLE_S)
-
-    async def never(*_):
-        await trio.sleep_forever()
-
-    room.nodes[victim].copies.sender._advance = never
+    stall_replication(room, victim)
     request = replace(turn(history, pinned=pinned(*route)), **more)
     _, report = await said(room, request, on_token=room.at(4, room.kill, victim))
     assert report.cached_tokens > len(history) - 64
@@ -156,3 +153,50 @@ async def test_a_next_turn_waits_for_the_full_node_that_has_the_chat(monkeypatch
             _, report = await said(room, turn(history, pinned=pinned(1)))
         assert [hop.node_id for hop in report.route] == [*pinned(2 if is_killed else 1)]
         assert (sum(rows) > len(history)) == is_killed
+
+
+async def add_small(room, number):
+    """Add a replica that has the memory for only one long chat."""
+    await room.add(number, WHOLE, step_ms=40.0, kv_bytes=2600 * len(WHOLE) * spec().kv_bytes_per_token_layer)
+
+
+def stall_replication(room, number):
+    async def never(*_):
+        await trio.sleep_forever()
+
+    room.nodes[number].copies.sender._advance = never
+
+
+@pytest.mark.usefixtures("disks")
+@virtual
+async def test_an_early_failover_waits_for_the_full_standby_of_the_turn_before():
+    async with room_of(WHOLE) as room, trio.open_nursery() as nursery:
+        await add_small(room, 2)
+        history, _ = await said(room, turn((), LONG, pinned=pinned(1)))
+        await trio.sleep(IDLE_S)
+        await room.add(3, WHOLE, step_ms=400.0)
+        stall_replication(room, 1)
+        nursery.start_soon(said, room, replace(turn((), LONG.upper(), pinned=pinned(2)), max_tokens=200))
+        await trio.sleep(2)
+        _, report = await said(room, turn(history, pinned=pinned(1)), on_token=room.at(4, room.kill, 1))
+        assert sum(each.replayed_tokens for each in report.recoveries) <= MOST_REPLAYED
+        assert [hop.node_id for hop in report.route] == [*pinned(2)]
+
+
+@pytest.mark.usefixtures("disks")
+@pytest.mark.parametrize("is_replicated", [True, False])
+@virtual
+async def test_a_preempted_chat_moves_only_to_a_standby_that_has_caught_up(is_replicated):
+    async with room_of() as room, trio.open_nursery() as nursery:
+        await add_small(room, 1)
+        await room.add(2, WHOLE, step_ms=40.0)
+        if not is_replicated:
+            stall_replication(room, 1)
+        # Both fit at first. The older one then outgrows its reservation.
+        older = replace(turn((), LONG[:1000].upper(), pinned=pinned(1)), max_tokens=600)
+        nursery.start_soon(said, room, older)
+        await trio.sleep(0.1)
+        _, report = await said(room, replace(turn((), LONG[:1000], pinned=pinned(1)), max_tokens=600))
+        assert report.recoveries
+        assert sum(each.replayed_tokens for each in report.recoveries) <= MOST_REPLAYED
+        assert [hop.node_id for hop in report.route] == [*pinned(2 if is_replicated else 1)]

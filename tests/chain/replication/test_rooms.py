@@ -67,13 +67,6 @@ async def test_a_death_costs_a_few_rows_whatever_the_ranges(ranges, route, victi
         await room.quiet()
 
 
-@pytest.fixture
-def disks(monkeypatch):
-    """Let engines keep replicated caches without memory, as those with a disk do."""
-    monkeypatch.setattr("meshd.inference.worker.kv.replicated_cache.ReplicatedCache.nbytes", 0)
-    monkeypatch.setattr("meshd.inference.worker.kv.replicated_cache.ReplicatedCache.growth_bytes", lambda *_: 0)
-
-
 async def fail_over_to_a_full_replica(room, layers, route, other_route, *, is_older):
     """Kill node 1 while its replica, node 2, runs another chat and has memory for only one.
 

@@ -26,7 +26,7 @@ from functools import partial
 from typing import Final, Generic
 
 from meshd.errors import Busy, NeedRows
-from meshd.inference.misses import NO_CHECKPOINT, EvictionCause, Reuse
+from meshd.inference.misses import NO_CHECKPOINT, NO_MEMORY, EvictionCause, Reuse
 from meshd.inference.prefix import Prefix
 from meshd.inference.worker.kv.ledger import Account, KvLedger, Loss, Use
 from meshd.inference.worker.kv.prefix_cache import CachedState, LastRow, PrefixCache
@@ -136,7 +136,7 @@ class Sessions(Generic[StateT]):
             self._forget((session, layers))
             if continues:
                 self.prefixes.share(entry)
-            return Reuse(0, EvictionCause.SESSION)
+            return Reuse(0, NO_MEMORY)
         made.source = (entry, have) if continues else None
         made.last = last if made.state.have == have else None
         self.touch(session, layers, now)
