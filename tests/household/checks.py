@@ -75,6 +75,11 @@ def _unprotected(hive):
     return [name for name, slowdown in hive["without"] if slowdown is None]
 
 
+def is_unprotected(device):
+    """Return whether a node states that no chat would survive a failure."""
+    return (hive_of(device) or {}).get("context_after_failure") == 0
+
+
 def displaced_spares(home):
     """Return the nodes without layers of the chat model, if other models have left it on one node. They keep no spares."""
     loaded = {

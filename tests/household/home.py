@@ -21,7 +21,7 @@ from tests.rooms import TORCH_PATIENCE_S
 API_KEY = "household-0123456789abcdef"
 # A node measures about this much less capacity than its device has memory.
 OVERHEAD_MB = 420
-_DISK_MB = 2048
+_MIN_DISK_MB = 2048  # A device with more memory than this has a disk of that memory's size.
 
 
 def lacking():
@@ -37,11 +37,11 @@ def lacking():
 
 
 @contextlib.contextmanager
-def _disk(folder):
+def _disk(folder, size_mb=_MIN_DISK_MB):
     """Mount an empty file system. A tmpfs would not do, because its files count as memory."""
     folder.mkdir()
     image = folder.with_suffix(".img")
-    subprocess.run(["mkfs.ext4", "-q", "-m0", image, f"{_DISK_MB}M"], check=True, capture_output=True)
+    subprocess.run(["mkfs.ext4", "-q", "-m0", image, f"{size_mb}M"], check=True, capture_output=True)
     subprocess.run(["mount", "-o", "loop,nobarrier", image, folder], check=True, capture_output=True)
     image.unlink()
     try:
@@ -59,7 +59,7 @@ class Device(contextlib.ExitStack):
         self.name = f"d{number}"
         self.memory_mb = memory_mb
         self._http = home.http
-        self.disk = self.enter_context(_disk(home.room.home / self.name))
+        self.disk = self.enter_context(_disk(home.room.home / self.name, max(_MIN_DISK_MB, memory_mb)))
         # The key is not on the disk, so that it can be rotated while that is full.
         self.key_file = self.disk.with_suffix(".key")
         self.temporary = self.disk / "tmp"

@@ -10,6 +10,7 @@ from tests.household import checks
 from tests.household.apps import Request, Response, send
 from tests.household.disturbances import DISTURB
 from tests.household.invariants import Circumstances
+from tests.household.models import CHAT
 
 _EVENTS = {
     "prefill": lambda event: event["ev"] == "route",
@@ -113,13 +114,23 @@ class StepPlayer:
         if not self.circumstances.losses:
             status = device.get("/status") or {}
             self.circumstances.replication_lag = status.get("copies_behind", 0)
-            self.circumstances.was_unprotected = bool(checks.displaced_spares(self._home))
+            self.circumstances.was_unprotected = self._is_displaced()
             self.circumstances.was_prefilling = not all(each.response.text for each in self.exchanges)
         self.circumstances.disturbances.append(disturbance.kind)
         self.struck.append((disturbance.kind, device))
         self._note(f"{disturbance.kind} at {device.name}, on {disturbance.trigger}")
         with DISTURB[disturbance.kind](self._home, device):
             self._may_repair.wait(disturbance.seconds or None)
+
+    def _is_displaced(self):
+        """Return whether another model has just taken the memory of a standby, and no spare has replaced that yet."""
+        is_released_evicted = any(
+            event["ev"] == "unload" and event["model"] == CHAT and event["at"] in self._home.released
+            for event in self.events()
+        )
+        return bool(checks.displaced_spares(self._home)) or (
+            is_released_evicted and checks.is_unprotected(self._entries[0])
+        )
 
     def _has_occurred(self, trigger):
         if trigger == "decode":
