@@ -12,10 +12,11 @@ import typer
 from meshd import __version__
 from meshd.cli import install
 from meshd.cli.chat import ask
+from meshd.cli.demo import command as demo
 from meshd.cli.device import control, identity, lifecycle, remote, service
 from meshd.cli.help import GroupedHelp
 from meshd.cli.launch.command import launch
-from meshd.cli.measuring import bench, demo, plan, selftest
+from meshd.cli.measuring import bench, plan, selftest
 from meshd.cli.models import cache, copy, list_models, ps, rm, run_model, search, show, stop, verify
 from meshd.cli.pulling import pull, qspec
 from meshd.cli.room import dashboard, doctor, invite, keys, tables, upgrade
@@ -87,7 +88,7 @@ app.command("list")(list_models.list_models)
 app.command("ls", hidden=True)(list_models.list_models)
 app.command("ps")(ps.ps)
 app.command("stop", short_help="Unload a model, or stop this device's node.")(stop.stop)
-app.command("demo", short_help="Demonstrate failover with four nodes on this device.")(demo.demo)
+app.command("demo", short_help="Show four nodes organise themselves and survive failures.")(demo.demo)
 app.command("ask", short_help="Send one prompt and print the response.")(ask.ask)
 app.command("chat", short_help="Chat with a running model.")(ask.chat)
 app.command("launch", short_help="Start Claude Code, Codex, opencode or aider on the room's model.")(launch)

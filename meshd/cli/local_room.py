@@ -48,6 +48,7 @@ class LocalNode:
     within: Sequence[str] = ()
     process: subprocess.Popen[bytes] | None = None
     starts: int = 0
+    module: str = "meshd"
 
     @property
     def url(self) -> str:
@@ -60,6 +61,9 @@ class LocalNode:
     @property
     def alive(self) -> bool:
         return self.process is not None and self.process.poll() is None
+
+    def log_tail(self) -> str:
+        return "\n".join(self.log.read_text("utf-8", "replace").splitlines()[-15:])
 
     def events(self) -> list[dict[str, Any]]:
         """Every event the node logged so far."""
@@ -100,17 +104,18 @@ class LocalRoom:
         join: bool = True,
         within: Sequence[str] = (),
         through: Sequence[str] = (),
+        module: str = "meshd",
     ) -> LocalNode:
         """Create and start a node that joins the first node.
 
         `within` is a command prefix that enters a network namespace, where the node uses the default ports. `through`
-        is any other command prefix.
+        is any other command prefix, and `module` is the program.
         """
         host = host or self.host
         where = f"[{host}]" if ":" in host else host
         ports = (HTTP_PORT, MESH_PORT) if within else free_ports(host, 2)
         http, mesh = (f"{where}:{port}" for port in ports)
-        node = LocalNode(name, self.home / name, http, mesh, list(flags), (*within, *through))
+        node = LocalNode(name, self.home / name, http, mesh, list(flags), (*within, *through), module=module)
         self._make_home(node)
         if join and self.nodes:
             node.flags += ["--join", next(iter(self.nodes.values())).mesh]
@@ -130,7 +135,7 @@ class LocalRoom:
             return
         command = [
             *node.within,
-            *module_command("meshd", "start", "--name", name, "--state-dir", node.home),
+            *module_command(node.module, "start", "--name", name, "--state-dir", node.home),
             *("--http", node.http, "--mesh", node.mesh, "--no-mdns", "--event-log", "json"),
             *(["--model", self.model] if self.model else []),
             *self.common,
@@ -151,27 +156,40 @@ class LocalRoom:
 
     def stop(self, name: str) -> None:
         """Ask the daemon to drain and leave. Does not wait."""
-        for pid in self._family(name)[:1]:
+        for pid in self.processes(name)[:1]:
             system.ask_to_stop(pid)
+
+    def remove(self, name: str) -> None:
+        """Stop a node for good."""
+        self.stop(name)
+        self._await_exit(name)
+        del self.nodes[name]
+
+    def _await_exit(self, name: str) -> None:
+        if process := self.nodes[name].process:
+            try:
+                process.wait(8)
+            except subprocess.TimeoutExpired:
+                self.kill(name)
 
     def kill(self, name: str) -> None:
         """Simulate a power loss."""
-        for pid in self._family(name):
+        for pid in self.processes(name):
             system.kill(pid)
         if process := self.nodes[name].process:
             process.wait(10)
 
     def freeze(self, name: str) -> None:
         """Simulate a hang."""
-        for pid in self._family(name):
+        for pid in self.processes(name):
             system.suspend(pid)
 
     def thaw(self, name: str) -> None:
         """Resume a frozen node."""
-        for pid in self._family(name):
+        for pid in self.processes(name):
             system.resume(pid)
 
-    def _family(self, name: str) -> list[int]:
+    def processes(self, name: str) -> list[int]:
         """Return the pids of a running daemon and its workers, all of which a simulated device failure must affect."""
         process = self.nodes[name].process
         return [process.pid, *system.descendants(process.pid)] if process and process.poll() is None else []
@@ -207,11 +225,7 @@ class LocalRoom:
                         give_up, shown = time.monotonic() + timeout_s, shown | new
                     if time.monotonic() >= give_up or not self.nodes[name].alive:
                         suspects = [node for node in self.nodes.values() if node.name == name or not node.alive]
-                        tail = "\n".join(
-                            line
-                            for node in suspects
-                            for line in node.log.read_text("utf-8", "replace").splitlines()[-15:]
-                        )
+                        tail = "\n".join(node.log_tail() for node in suspects)
                         raise LocalError(f"{name}: {lacking}\n{tail}")
                     time.sleep(0.2)
 
@@ -221,12 +235,8 @@ class LocalRoom:
             if node.alive:
                 self.thaw(name)
                 self.stop(name)
-        for name, node in self.nodes.items():
-            if node.process is not None:
-                try:
-                    node.process.wait(8)
-                except subprocess.TimeoutExpired:
-                    self.kill(name)
+        for name in self.nodes:
+            self._await_exit(name)
         shutil.rmtree(self.home, ignore_errors=True)
 
 

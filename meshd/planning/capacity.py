@@ -18,6 +18,7 @@ MAX_CAPACITY_MB: Final = 1 << 40  # An advertised capacity above one exabyte is 
 HEADROOM_MB: Final = 256  # This much memory is left for the OS and other programs.
 # The planner assumes this compute time per layer for a device that has no valid measurement.
 _UNKNOWN_LAYER_MS: Final = 5.0
+_MAX_KV_RESERVE: Final = 0.9  # ``--kv-reserve`` accepts no more.
 
 
 def measured_capacity_mb(available_mb: float, runtime_mb: int = RUNTIME_MB) -> int:
@@ -55,6 +56,15 @@ def capacity_for(weight_bytes: int, settings: ElectionSettings) -> int:
     while weight_budget(capacity_mb, settings) < weight_bytes:  # Floating-point division may have rounded down.
         capacity_mb += 1
     return capacity_mb
+
+
+def fractions_for(weight_bytes: int, kv_bytes: int) -> tuple[float, float] | None:
+    """Return the KV reserve and lane fraction that keep ``kv_bytes`` beside these weights, or None if the defaults do."""
+    usual = ElectionSettings()
+    reserve = min(math.ceil(100 * kv_bytes / (kv_bytes + weight_bytes)) / 100, _MAX_KV_RESERVE)
+    if reserve <= usual.kv_reserve:
+        return None
+    return reserve, round(usual.lane_fraction * (1 - reserve) / (1 - usual.kv_reserve), 3)
 
 
 def sane_mb(capacity_mb: float) -> float:

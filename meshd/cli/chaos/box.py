@@ -127,7 +127,7 @@ class Box(Loopback):
 @contextlib.contextmanager
 def boxed(
     model: str,
-    places: Mapping[str, LayerRange | None],
+    places: Mapping[str, LayerRange | int | None],
     *flags: str,
     store: Path | None = None,
     own_flags: Mapping[str, Sequence[str]] | None = None,
@@ -135,7 +135,7 @@ def boxed(
 ) -> Iterator[Box]:
     """Start a test room with each node in its own network namespace, without waiting until it is ready.
 
-    ``places`` maps each node's name to its layers.
+    ``places`` maps each node's name to its layers, or to the MB of memory from which it elects them.
     """
     with NetLab(len(places) + 1) as net, LocalRoom(model, store=store, common=flags) as room:
         ring = KeyRing((MeshKey.generate(),))
@@ -143,6 +143,6 @@ def boxed(
         room.key = ring.api_key()
         box = Box(room, net)
         for name, layers in places.items():
-            place = ("--capacity-mb", "0") if layers is None else ("--layers", str(layers))
+            place = ("--layers", str(layers)) if isinstance(layers, LayerRange) else ("--capacity-mb", str(layers or 0))
             box.add(name, *place, *(own_flags or {}).get(name, ()), through=(through or {}).get(name, ()))
         yield box

@@ -114,6 +114,8 @@ class Experiment:
     - "strike", "release" or "skip" with an InjectedFault, when a fault is injected, reverted or skipped
     - "answer" with an ObservedRequest, when a request finishes
     - "phase" with the name of a new phase
+
+    The room has recovered once each layer has ``replicas`` replicas, or by default as many as in ``places``.
     """
 
     def __init__(
@@ -125,7 +127,9 @@ class Experiment:
         *,
         seed: int,
         heard: Callable[[str, Any], None] = lambda _kind, _what: None,
+        replicas: int = 0,
     ) -> None:
+        self._replicas = replicas
         self._struck, self._plan, self._load, self._seed = struck, plan, load, seed
         self._strikes = strikes(places, plan, seed)
         self._heard = heard
@@ -274,7 +278,7 @@ class Experiment:
         """Wait until every node serves and sees all others serving."""
         held = [layers for layers in self.report.places.values() if layers is not None]
         replicas = min(sum(layer in one for one in held) for layer in range(max(one.end for one in held)))
-        self._struck.room.wait(replicas=replicas, timeout_s=self._load.patience_s)
+        self._struck.room.wait(replicas=self._replicas or replicas, timeout_s=self._load.patience_s)
 
     def _now(self) -> float:
         return time.monotonic() - self.report.began

@@ -1,4 +1,4 @@
-"""The planning and measurement commands: `plan`, `elect`, `bench`, `selftest` and `demo`.
+"""The planning and measurement commands: `plan`, `elect`, `bench` and `selftest`.
 
 Start with the module named after the command. `elect` is in `plan`.
 """

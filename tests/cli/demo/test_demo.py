@@ -1,36 +1,28 @@
-"""What the demo's nodes hold: whichever of them is killed, the layers it had are still there; and how it ends."""
+"""The demo fails when the room misbehaves, and ends its daemons. `.ci/install` runs all of it."""
 
 from __future__ import annotations
 
 import os
 import signal
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from meshd.cli import local_room
+from meshd.cli import local_room, run
+from meshd.cli.demo import command as demo
+from meshd.cli.demo.command import _ended_by_signals
+from meshd.cli.demo.steps import DemoRoom
 from meshd.cli.local_room import LocalNode, LocalRoom
-from meshd.cli.measuring import demo
-from meshd.cli.measuring.demo import _answer, _ended_by_signals, _places, _replicas
 from meshd.client import Piece
-from meshd.errors import LocalError
-from meshd.models.hash_model import parse_hash_model
-from tests.rooms import one_line
+from meshd.errors import LocalError, StageUnavailable
+from meshd.vocabulary import LayerRange
 from tests.status.doctor.documents import hive, own
-
-
-@pytest.mark.parametrize("layers", [1, 2, 7, 30])
-@pytest.mark.parametrize("count", [2, 3, 4, 5, 8])
-def test_every_layer_has_its_replicas(count: int, layers: int) -> None:
-    places = _places(parse_hash_model(f"hash:{layers}").spec, count)
-    assert list(places) == [f"n{i + 1}" for i in range(count)]
-    held = [[name for name, span in places.items() if span and span.start <= i < span.end] for i in range(layers)]
-    assert min(map(len, held)) >= _replicas(count) >= 2
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
@@ -65,40 +57,71 @@ def test_the_settings_of_the_owners_node_do_not_reach_the_daemons(monkeypatch: p
     assert os.environ == kept
 
 
-def test_one_line_replaces_the_second_half_under_torch(capsys: pytest.CaptureFixture[str]) -> None:
-    spec = replace(parse_hash_model("hash:2").spec, dtype="bf16")
-    demo._without_replicas("checkpoint", spec, None, "Hello", 8)
-    assert "gguf" in one_line(capsys.readouterr().out).lower()
-
-
 class Answering:
-    """A room whose one answer has so many tokens. It notes after how many a node is killed."""
+    """A room whose response has these ``tokens``. It notes after how many a node is killed.
 
-    def __init__(self, tokens: int) -> None:
-        final = {"tokens": [7] * tokens, "route": [], "routing": {"mode": "cold"}, "timings": {"tokens_per_s": 1.0}}
-        self.pieces = [Piece("x", (7,), ("n1", "n2"), final)] * tokens
+    ``after_kill`` changes the pieces from then on.
+    """
+
+    def __init__(self, tokens, after_kill=lambda piece: piece):
+        final = {"tokens": tokens, "route": [], "recoveries": [{"stall_ms": 5.0}]}
+        self.pieces = [Piece("x", (token,), ("n1", "n2"), final, session="first") for token in tokens]
+        self.after_kill = after_kill
+        self.nodes = {"n2": SimpleNamespace(alive=True)}
         self.given = 0
-        self.killed: list[tuple[str, int]] = []
+        self.killed = []
+
+    def add(self, *_):
+        pass
 
     @contextmanager
-    def client(self, *_: str) -> Iterator[Answering]:
+    def client(self, *_):
         yield self
 
-    def stream(self, **_: object) -> Iterator[Piece]:
+    def stream(self, **_):
         for self.given, piece in enumerate(self.pieces, 1):  # noqa: B020  the count is what `kill` reads
-            yield piece
+            yield self.after_kill(piece) if self.killed else piece
 
-    def kill(self, name: str) -> None:
+    def kill(self, name):
+        self.nodes[name].alive = False
         self.killed.append((name, self.given))
 
 
+def fail_over(room, tokens):
+    return DemoRoom(room, {"n1": 1}, "Yes or no?", 64).fail_over((), "n2", {"tokens": tokens})
+
+
 @pytest.mark.parametrize(("tokens", "at"), [(1, 1), (2, 1), (8, 3), (64, 22)])
-def test_a_short_answer_is_struck_too(tokens: int, at: int) -> None:
-    room: Any = Answering(tokens)
-    calm = _answer(room, "Yes or no?", 64, alone=False)
-    assert room.killed == []
-    _answer(room, "Yes or no?", 64, alone=False, calm=calm)
+def test_a_short_answer_is_struck_too(tokens, at):
+    room = Answering([7] * tokens)
+    assert fail_over(room, [7] * tokens).startswith(f"the same {tokens} tokens")
     assert room.killed == [("n2", at)]
+
+
+def lose(_piece):
+    raise StageUnavailable([LayerRange(0, 4)])
+
+
+@pytest.mark.parametrize(
+    ("after_kill", "words"),
+    [
+        (lose, "failover did not continue the response after n2 was killed: stage 0..4"),
+        (lambda piece: replace(piece, session="second"), "failover did not continue .* had to ask again"),
+        (lambda piece: replace(piece, final=piece.final | {"tokens": [8]}), "failover has changed the response"),
+    ],
+    ids=["error", "the client resumes", "other tokens"],
+)
+def test_a_broken_failover_fails_the_demo(after_kill, words):
+    with pytest.raises(LocalError, match=words):
+        fail_over(Answering([7] * 9, after_kill), [7] * 9)
+
+
+@pytest.mark.daemon
+def test_the_demo_fails_if_admission_accepts_the_faulty_node(monkeypatch, capsys):
+    monkeypatch.setattr(demo, "_FLAGS", (*demo._FLAGS, "--no-admit"))
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    assert run(["demo", "--nodes", "2", "--model", "hash:4"]) == 1
+    assert "admission has accepted a node that computes wrongly" in capsys.readouterr().err
 
 
 class Loading:
