@@ -12,7 +12,7 @@ import logging
 import os
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -86,6 +86,7 @@ from meshd.node.leaving import forget_room
 from meshd.node.listen import ReadKeyWatch, Sockets, bound, held_descriptors, hold
 from meshd.node.log_file import LogCopy, LogService
 from meshd.node.network import BLOCKED, Network
+from meshd.node.room_address.service import RoomAddress
 from meshd.node.status import ThisNode
 from meshd.node.systemd import Notifier
 from meshd.node.watchdog import Watchdog
@@ -328,6 +329,7 @@ class Daemon:
             yielding=self.yielding,
             background=self.background,
             memory=self.memory_watch,
+            room_address=self._make_room_address(roster),
         )
 
         # These services span the room: invites, the model list, upgrades, logs and remote commands.
@@ -442,6 +444,21 @@ class Daemon:
         """Whether the daemon is restarting in a new process, so that another build can take over."""
         return self.invite_api.anew or self.upgrades.leave.is_set()
 
+    def _make_room_address(self, roster: Roster) -> RoomAddress | None:
+        if self.network.mdns is None:
+            return None
+        address = RoomAddress(
+            roster,
+            self.log,
+            self.network,
+            self.network.mdns,
+            state=self.config.state,
+            http=self._sockets.http,
+            is_certified=lambda host: self.node.https is None or self.node.https.covers(host),
+        )
+        address.renamed.subscribe(self._use_keys)
+        return address
+
     def _make_https(self) -> HttpsService:
         from meshd.node.https.service import HttpsService  # noqa: PLC0415 - most nodes speak plain HTTP
 
@@ -454,6 +471,7 @@ class Daemon:
             access=lambda: self.app.guards.access,
             directory=self.node.directory,
             on_names=self._on_certificate,
+            room_host=lambda: self.node.room_address.host if self.node.room_address else "",
         )
         self.node.https = https if https.acceptor else None
         return https
@@ -491,6 +509,8 @@ class Daemon:
 
     def _use_keys(self) -> None:
         guards = self.https.with_own_names(self.network.guards) if self.https else self.network.guards
+        if self.node.room_address:
+            guards = replace(guards, names=guards.names | {self.node.room_address.host})
         self.app.guards = guards.accepting(lambda: (*self.key_file.keys, *self.read_key.keys, *self.invite_api.keys()))
         self.invites.table.rekey(self.network.ring)
         self.room_list.rekey(self.network.ring)
@@ -535,6 +555,8 @@ class Daemon:
         nursery.start_soon(self.disk_cache.run)
         if self.https:
             nursery.start_soon(self.https.run)
+        if self.node.room_address:
+            nursery.start_soon(self.node.room_address.run)
         if self.config.yield_:
             nursery.start_soon(self.yielding.run)
         nursery.start_soon(notifier.run, self.node.summary)

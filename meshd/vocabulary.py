@@ -537,6 +537,31 @@ class Offer:
 NO_OFFER: Final = Offer()
 
 
+ROOM_NUMBER_BITS: Final = 30
+MAX_ROTATIONS: Final = 1 << 30
+
+
+class RoomName(Struct, frozen=True, array_like=True):
+    """The room's ``.local`` name, which spells ``number``, as one node knows it.
+
+    The name has outlasted this many key ``rotations``. It ``is_shared`` if a peer has had it too since the last one,
+    which was to the mesh key whose own number is ``key`` (`MeshKey.room_number`).
+    """
+
+    number: Annotated[int, Meta(ge=0, lt=1 << ROOM_NUMBER_BITS)]
+    rotations: Annotated[int, Meta(ge=0, le=MAX_ROTATIONS)] = 0
+    is_shared: bool = False
+    key: Annotated[int, Meta(ge=0, lt=1 << ROOM_NUMBER_BITS)] = 0
+
+
+class RoomClaim(Struct, frozen=True, array_like=True):
+    """A node's part in answering for the room's name over mDNS (`node/room_address`)."""
+
+    name: RoomName
+    can_answer: bool = False
+    answers: bool = False
+
+
 @dataclass(frozen=True, slots=True)
 class Advert:
     """A node's advertisement: its signed self-description, which gossip spreads and only that node changes.
@@ -571,6 +596,7 @@ class Advert:
     outside_reached: int | None = None
     https_host: str = ""  # URLs use this host if the node's certificate does not cover ``http``.
     black_holes: tuple[NodeId, ...] = ()  # The node's large packets do not reach these peers (`links/black_holes.py`).
+    room: RoomClaim | None = None  # This is None on a node without mDNS, and on older releases.
 
     @property
     def all_addresses(self) -> tuple[Endpoint, ...]:

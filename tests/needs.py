@@ -7,6 +7,7 @@ import re
 import shutil
 
 PACKAGES = {
+    "avahi-daemon": "avahi-daemon libnss-mdns",
     "c++": "g++",
     "caddy": "caddy",
     "cc": "gcc",
@@ -20,6 +21,7 @@ PACKAGES = {
     "git": "git",
     "haproxy": "haproxy",
     "ip": "iproute2",
+    "keepalived": "keepalived",
     "miniupnpd": "miniupnpd",
     "mkfs.ext4": "e2fsprogs",
     "nft": "nftables",

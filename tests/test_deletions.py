@@ -41,7 +41,7 @@ REASONS = {
         links.identity.read_key models.download.pull models.download.shared_progress models.presets:1
         models.storage.claims:1 models.storage.registry:1 models.typed_names node.leaving:1 node.log_file:1
         node.remote.choice:1
-        system.head_start cli.launch.trust models.download.repeated_import""",
+        system.head_start node.room_address.saved cli.launch.trust models.download.repeated_import""",
     "an environment that meshd has made, its link, or a package in it": """
         fleet.device.environments:4 fleet.device.unpack install.bootstrap:5 install.engines:4 install.failed_trials:1
         install.llama:3 install.overlay:1 install.removal:4 install.upgrade.builds:1 install.upgrade.service:2

@@ -52,6 +52,7 @@ PURE = [
         "hosting.reports.": "spare_report",
         "chain.": "context messages steps recovery request transcript guide",
         "chain.replication.": "messages placement catalog",
+        "node.room_address.": "choice",
         "chain.drafts.": "guesses head_drafts lookup pass_costs pipeline",
         "chain.embeddings.": "spread",
         "chain.entry.": "request_limit session timing replicas outages attempts contacts handover hop_caches request_clock "

@@ -1,4 +1,4 @@
-"""mDNS discovery: announces this node, browses for seed addresses, and surveys multicast.
+"""mDNS: announces this node, browses for seed addresses, answers for the room's name, and surveys multicast.
 
 zeroconf runs in its own threads; results reach trio through ``TrioToken.run_sync_soon``. No failure is fatal (port 5353 in use,
 no network, a taken name): it shows in ``/status`` and is retried after a minute. Dropped multicast raises no error; the state
@@ -16,7 +16,7 @@ import socket
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import trio
 
@@ -25,6 +25,9 @@ from meshd.gossip.addresses import advertised, interfaces, is_literal
 from meshd.vocabulary import Endpoint, NodeId, is_node_id
 
 SERVICE: Final = "_meshd._udp.local."
+ROOM_SERVICE: Final = "_meshd-room._tcp.local."
+# Resolvers cache the room's address this long. A node that takes the name over also announces it, but that may be lost.
+ROOM_TTL_S: Final = 3
 # After an error, mDNS is restarted after this delay.
 RETRY_S: Final = 60.0
 # At most this many addresses are announced or accepted per node, because an mDNS response must fit in one packet.
@@ -45,6 +48,19 @@ _log = logging.getLogger(__name__)
 Found = Callable[[Sequence[Endpoint]], None]
 
 
+class RoomRecord(NamedTuple):
+    """The room's ``host`` name with the addresses and HTTP port of the node that answers for it (see `RoomName`)."""
+
+    host: str
+    addresses: tuple[str, ...]
+    port: int
+    rotations: int
+
+
+_Heard = tuple[Endpoint, ...] | RoomRecord | None
+"""What a discovered service resolves to: a node's mesh addresses or a room's name. It is None for one that has left."""
+
+
 def mdns_channel(config: Config, node_id: NodeId, bound: Endpoint) -> MdnsChannel | None:
     """Return the mDNS channel, or None if it is switched off or the node listens on loopback only."""
     return MdnsChannel(node_id, bound) if config.mdns and not bound.is_loopback else None
@@ -58,9 +74,31 @@ class MdnsChannel:
         self._addresses: tuple[Endpoint, ...] = ()
         self._bound = bound
         self._changed = trio.Event()
+        self._has_moved = False  # The addresses have changed since zeroconf was started.
         self._heard: dict[str, tuple[Endpoint, ...]] = {}
+        self._rooms: dict[str, RoomRecord] = {}
+        self._room: RoomRecord | None = None
         self._fault: str | None = None
         self._running = False
+
+    @property
+    def has_failed(self) -> bool:
+        return self._fault is not None
+
+    @property
+    def neighbours(self) -> set[NodeId]:
+        """The nodes that this node's multicast reaches."""
+        return {NodeId(name[: len(self._node_id)]) for name in self._heard}
+
+    def rotations_of(self, host: str) -> int:
+        """Return the most key rotations that another node claims for the room's name ``host``, or 0."""
+        return max((room.rotations for room in self._rooms.values() if room.host == host), default=0)
+
+    def answer_for(self, room: RoomRecord | None) -> None:
+        """Answer queries for the room's name, or with None stop doing so."""
+        if room != self._room:
+            self._room = room
+            self._changed.set()
 
     @property
     def state(self) -> str:
@@ -73,41 +111,51 @@ class MdnsChannel:
 
     def announce(self, addresses: tuple[Endpoint, ...]) -> None:
         self._addresses = addresses
+        self._has_moved = True
         self._changed.set()
 
     async def run(self, found: Found, gone: Found) -> None:
         """Announce this node and report discovered nodes until cancelled. Network errors are retried and never raised."""
         while True:
-            self._changed = trio.Event()
+            self._changed, self._has_moved = trio.Event(), False
             session = _Session(self._node_id, self._bound, self._addresses, self._listener(found, gone))
             try:
                 await trio.to_thread.run_sync(session.open, abandon_on_cancel=True)
                 self._fault, self._running = None, True
-                await self._changed.wait()
+                while not self._has_moved:
+                    await trio.to_thread.run_sync(session.answer_for, self._room, abandon_on_cancel=True)
+                    await self._changed.wait()
+                    self._changed = trio.Event()
             except Exception as error:  # noqa: BLE001 - no zeroconf error may stop the node
                 self._fault = _reason(error)
                 _log.warning("mDNS is unavailable: %s", self._fault)
                 with trio.move_on_after(RETRY_S):
-                    await self._changed.wait()
+                    while not self._has_moved:
+                        self._changed = trio.Event()
+                        await self._changed.wait()
             finally:
                 self._running = False
                 await _close(session)
 
-    def _listener(self, found: Found, gone: Found) -> Callable[[str, tuple[Endpoint, ...] | None], None]:
+    def _listener(self, found: Found, gone: Found) -> Callable[[str, _Heard], None]:
         token = trio.lowlevel.current_trio_token()
 
-        def heard(name: str, endpoints: tuple[Endpoint, ...] | None) -> None:
+        def heard(name: str, service: _Heard) -> None:
             try:
-                token.run_sync_soon(self._take, name, endpoints, found, gone)
+                token.run_sync_soon(self._take, name, service, found, gone)
             except trio.RunFinishedError:
                 _log.debug("mDNS heard %s after the end", name)
 
         return heard
 
-    def _take(self, name: str, endpoints: tuple[Endpoint, ...] | None, found: Found, gone: Found) -> None:
+    def _take(self, name: str, service: _Heard, found: Found, gone: Found) -> None:
+        self._rooms.pop(name, None)
         before = self._heard.pop(name, ())
-        if endpoints and len(self._heard) < _MAX_DISCOVERED_PEERS:
-            self._heard[name] = endpoints
+        if service and len(self._heard) + len(self._rooms) < _MAX_DISCOVERED_PEERS:
+            if isinstance(service, RoomRecord):
+                self._rooms[name] = service
+            else:
+                self._heard[name] = service
         now = self._heard.get(name, ())
         if lost := [e for e in before if e not in now]:
             gone(lost)
@@ -127,12 +175,14 @@ class _Session:
         node_id: NodeId,
         bound: Endpoint,
         addresses: tuple[Endpoint, ...],
-        heard: Callable[[str, tuple[Endpoint, ...] | None], None],
+        heard: Callable[[str, _Heard], None],
     ) -> None:
         self._node_id = node_id
         self._bound = bound
         self._addresses = addresses
         self._heard = heard
+        self._room_name = f"{node_id}.{ROOM_SERVICE}"
+        self._room_info: Any = None
         self._zeroconf: Any = None
         self._browser: Any = None
         self._requests: dict[str, Any] = {}
@@ -163,7 +213,30 @@ class _Session:
                 parsed_addresses=[e.host for e in literals],
             )
             self._zeroconf.register_service(info, allow_name_change=True)
-        self._browser = zeroconf.ServiceBrowser(self._zeroconf, SERVICE, handlers=[self._browsed])
+        self._browser = zeroconf.ServiceBrowser(self._zeroconf, [SERVICE, ROOM_SERVICE], handlers=[self._browsed])
+
+    def answer_for(self, room: RoomRecord | None) -> None:
+        """Replace the record of the room's name. It is announced at once, and displaces its predecessor in caches."""
+        import zeroconf  # noqa: PLC0415 - this is imported only when mDNS is used
+
+        with self._in_use:
+            if self._closed:
+                return
+            if self._room_info is not None:
+                self._zeroconf.unregister_service(self._room_info)
+                self._room_info = None
+            if room is not None:
+                self._room_info = zeroconf.ServiceInfo(
+                    ROOM_SERVICE,
+                    self._room_name,
+                    port=room.port,
+                    properties={"rotations": str(room.rotations)},
+                    server=f"{room.host}.",
+                    parsed_addresses=list(room.addresses[:_MAX_ADDRESSES]),
+                    host_ttl=ROOM_TTL_S,
+                )
+                # Gossip has already decided who answers, so there is no need to probe for a conflict.
+                self._zeroconf.register_service(self._room_info, cooperating_responders=True)
 
     def close(self) -> None:
         """Unregister the mDNS service and stop zeroconf's threads, after waiting for `open` to finish."""
@@ -187,7 +260,7 @@ class _Session:
             request.cancel()
         if state_change.name == "Removed":
             self._heard(name, None)
-        elif len(self._requests) < _MAX_DISCOVERED_PEERS:
+        elif name != self._room_name and len(self._requests) < _MAX_DISCOVERED_PEERS:
             self._requests[name] = asyncio.run_coroutine_threadsafe(
                 self._ask(zeroconf, service_type, name), zeroconf.loop
             )
@@ -198,6 +271,11 @@ class _Session:
 
         info = zeroconf.ServiceInfo(service_type, name)
         if not await info.async_request(instance, _INFO_TIMEOUT_MS) or info.port is None:
+            return
+        if service_type == ROOM_SERVICE:
+            digits = info.properties.get(b"rotations") or b""
+            host = (info.server or "").removesuffix(".")
+            self._heard(name, RoomRecord(host, (), info.port, int(digits) if digits.isdigit() else 0))
             return
         node = (info.properties.get(b"id") or b"").decode("ascii", "replace")
         if node != self._node_id and is_node_id(node):

@@ -45,6 +45,7 @@ class NodeFacts:
     channels: Mapping[str, str] = field(default_factory=lambda: {"mdns": "off", "beacon": "off"})
     mesh: str = ""
     mesh_ids: tuple[str, ...] = ()
+    room_url: str | None = None
     quantisation: str | None = None
     stride: Stride = 1
     may_have_q8: bool = False

@@ -12,6 +12,7 @@ from meshd.install import overlay
 from meshd.install.upgrade import consent
 from meshd.node.remote.choice import EXCLUDED_FILE
 from meshd.node.remote.choice import FILE as REMOTE
+from meshd.node.room_address.saved import FILE as ROOM_NAME
 from meshd.system.state_folder import naming_the_folder
 
 
@@ -24,15 +25,15 @@ def require_own_key(state: Path, key: Path) -> None:
 def forget_room(state: Path, key: Path) -> None:
     """Delete this device's state for the room. Raises StateError.
 
-    That covers the mesh key, peer addresses, invites, the model list, cached conversations, and consent to upgrades and
-    remote access. A meshd build received from the room is deactivated.
+    That covers the mesh key, peer addresses, invites, the model list, the room's name, cached conversations, and consent
+    to upgrades and remote access. A meshd build received from the room is deactivated.
     """
     with naming_the_folder(state):
         for path in (
             key,
             *(
                 state / name
-                for name in ("read.key", "peers", INVITES, ROOM_MODELS, REMOTE, EXCLUDED_FILE, consent.FILE)
+                for name in ("read.key", "peers", INVITES, ROOM_MODELS, ROOM_NAME, REMOTE, EXCLUDED_FILE, consent.FILE)
             ),
         ):
             path.unlink(missing_ok=True)

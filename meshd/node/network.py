@@ -20,7 +20,7 @@ from meshd.eventlog import EventLog
 from meshd.gossip.addresses import advertised, advertised_http, interfaces
 from meshd.gossip.beacons.service import beacon_service
 from meshd.gossip.channels import CHANNELS
-from meshd.gossip.mdns import survey
+from meshd.gossip.mdns import MdnsChannel, survey
 from meshd.gossip.service import GossipOptions, GossipService
 from meshd.gossip.settings import PRESETS
 from meshd.hosting.replica.placement import cpu_placement
@@ -99,6 +99,7 @@ class Network:
         self.first_advert = _first_advert(config, identity, sockets, former, keyed=ring is not None)
         made = {name: make(config, identity.node_id, sockets.mesh) for name, make in CHANNELS.items()}
         self._channels = {name: channel for name, channel in made.items() if channel is not None}
+        self.mdns = mdns if isinstance(mdns := made.get("mdns"), MdnsChannel) else None
         self.links = LinkPool(
             identity.node_id,
             security=LinkTls(identity.key, ring) if ring else None,

@@ -50,6 +50,7 @@ from meshd.node.clones import CloneWatch
 from meshd.node.disk_watch import DiskWatch
 from meshd.node.health import Draining, HealthSampler
 from meshd.node.network import Network
+from meshd.node.room_address.service import RoomAddress
 from meshd.node.yielding.service import YieldService
 from meshd.saver import Saver
 from meshd.status.model import INSTALLING, NO_REASON, UNLOADING, HostFacts, ModelStatus, Reason, ReasonCode, judge
@@ -130,6 +131,7 @@ class ThisNode:
         yielding: YieldService,
         background: BackgroundScheduler,
         memory: MemoryWatch,
+        room_address: RoomAddress | None,
     ) -> None:
         self._roster, self._config, self._network, self._planner = roster, config, network, planner
         self._hosts, self.residency, self._supply, self._disk = hosts, residency, engines, disk
@@ -141,6 +143,7 @@ class ThisNode:
         self._yielding = yielding
         self._background = background
         self._memory = memory
+        self.room_address = room_address
         self._sampler = HealthSampler(network.gossip.set_health)
         yielding.changed.subscribe(self._on_yield)
         self.stopped = trio.Event()
@@ -160,6 +163,8 @@ class ThisNode:
         network.gossip.moved.subscribe(self._advertise)
         network.remote.changed.subscribe(self._advertise)
         hosts.changed.subscribe(self._advertise)
+        if room_address:
+            room_address.changed.subscribe(self._advertise)
 
     def start(self, nursery: trio.Nursery, app: App) -> None:
         """Log the node's listen addresses, and start monitoring its health, its disks and its attempt to join."""
@@ -241,6 +246,7 @@ class ThisNode:
             channels=network.channel_states,
             mesh=str(network.reached_at()[1]),
             mesh_ids=tuple(key.mesh_id() for key in network.ring.keys) if network.ring else (),
+            room_url=self.room_address.url if self.room_address else None,
             stride=local.stride if local else 1,
             may_have_q8=local is not None and not local.no_q8,
             quantisation=local.quantisation if local else None,
@@ -273,6 +279,7 @@ class ThisNode:
                 *self._disk.warnings,
                 *self._disk_watch.warnings,
                 *(warning for saver in self.savers for warning in saver.warnings),
+                *(self.room_address.saver.warnings if self.room_address else ()),
                 *self._yielding.warnings,
                 *self._unadvertised,
                 *(() if home_unreachable else network.join_check.warnings),
@@ -372,6 +379,7 @@ class ThisNode:
             outside_reached=network.remote.last_reached if network.remote.outside else None,
             black_holes=network.gossip.black_holes,
             https_host=self._https_host(),
+            room=self.room_address.claim if self.room_address else None,
             offers=self._hosts.offers(),
             free_bytes=self.residency.free_bytes,
             capability=self._hosts.capability,

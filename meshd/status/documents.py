@@ -264,6 +264,7 @@ class StatusDocument(HealthReport, frozen=True, kw_only=True):
     beacon: str = "off"
     mesh: str = ""
     mesh_ids: list[str] = []
+    room_url: str | None = None  # This URL leads to a live node of the room. It is None without mDNS.
     deterministic: bool = True
     draft: str = "off"
     offline: bool = False

@@ -16,6 +16,7 @@ from meshd.config import as_given, file_exists
 from meshd.errors import UsageError
 from meshd.links.identity import mesh_key, read_key
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, parse_keys
+from meshd.node.room_address.saved import note_added_key
 from meshd.system.state_folder import holder_of
 
 app = typer.Typer(help="Manage the mesh key, the room's shared secret.", no_args_is_help=True)
@@ -29,11 +30,14 @@ def _path(state: Path | None, given: Path | None) -> Path:
     return given or state_dir(state) / "mesh.key"
 
 
-def _with(path: Path, *keys: MeshKey) -> KeyRing:
-    """Return the file's key ring, if it exists, with these keys added."""
+def _add(path: Path, state: Path, *keys: MeshKey) -> KeyRing:
+    """Add these keys to the file, which need not exist, and return its key ring."""
     ring = mesh_key.load(path) if file_exists(path, "--mesh-key") else KeyRing(keys[:1])
     for key in keys:
         ring = ring.add(key)
+    mesh_key.save(path, ring)
+    if not holder_of(state):  # A running node sees the key itself.
+        note_added_key(state, ring)
     return ring
 
 
@@ -73,8 +77,7 @@ def new(state: StateDir = None, file: MeshKeyFile = None, read: Read = False) ->
     path = _path(state, file)
     key = MeshKey.generate()
     keyless = _keyless(path, state_dir(state))
-    ring = _with(path, key)
-    mesh_key.save(path, ring)
+    ring = _add(path, state_dir(state), key)
     if keyless:
         typer.echo(keyless, err=True)
     _print_kept(ring, key)
@@ -154,8 +157,7 @@ def add(
     keys = parse_keys(text)
     path = _path(state, file)
     keyless = _keyless(path, state_dir(state))
-    ring = _with(path, *keys)
-    mesh_key.save(path, ring)
+    ring = _add(path, state_dir(state), *keys)
     running = holder_of(state_dir(state))
     taken_up = keyless or ("the running meshd loads the key within seconds" if running else "next: meshd start")
     typer.echo(f"{', '.join(key.mesh_id() for key in keys)} added to {path}; {taken_up}")

@@ -40,6 +40,7 @@ def status_summary(
         ("engine", _engine(status)),
         ("memory", _memory(status, capacity_mb)),
         ("work", _work(status)),
+        *([("room", f"{status.room_url} for apps on other devices")] if status.room_url else ()),
         *(("remote", describe_open_port(port)) for port in status.open_ports or ()),
         *(("reaches", f"{', '.join(names)} through {gateway}") for gateway, names in behind_gateways(peers).items()),
         *(

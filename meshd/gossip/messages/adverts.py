@@ -34,6 +34,7 @@ from meshd.vocabulary import (
     NodeId,
     Offer,
     Residence,
+    RoomClaim,
     Spare,
     SpareDisk,
     is_host,
@@ -151,6 +152,7 @@ class _Advert(Struct, omit_defaults=True):
     outside: _Address | None = field(name="u", default=None)
     outside_reached: Annotated[int, Meta(ge=0, le=_MAX_UNIX_TIME)] | None = field(name="ur", default=None)
     black_holes: Annotated[tuple[PackedId, ...], Meta(max_length=MAX_BLACK_HOLES)] = field(name="bh", default=())
+    room: RoomClaim | None = field(name="rn", default=None)
 
 
 # The entries for a node's additional models reuse the `_Advert` struct, but set only its per-model fields.
@@ -209,6 +211,7 @@ def _pack_advert(advert: Advert, offers: int) -> bytes:
         outside=_pack_endpoint(advert.outside) if advert.outside else None,
         outside_reached=advert.outside_reached and min(max(advert.outside_reached, 0), _MAX_UNIX_TIME),
         black_holes=tuple(map(bytes.fromhex, advert.black_holes)),
+        room=advert.room,
     )
     packed = _conceal(packed, advert.offer)
     # The struct is converted to a dict to save bytes. msgspec gives a struct with this many fields the longer msgpack
@@ -248,6 +251,7 @@ def advert_untrusted(blob: bytes, node_id: NodeId, epoch: int, incarnation: int)
         outside=_endpoint(read.outside) if read.outside else None,
         outside_reached=read.outside_reached,
         black_holes=tuple(NodeId(peer.hex()) for peer in read.black_holes),
+        room=read.room,
     )
 
 

@@ -422,6 +422,7 @@ def status_document(models: Sequence[HostedModel], in_flight: int) -> StatusDocu
         beacon=facts.channels["beacon"],
         mesh=facts.mesh,
         mesh_ids=list(facts.mesh_ids),
+        room_url=facts.room_url,
         deterministic=facts.deterministic,
         draft=facts.draft,
         offline=facts.offline,

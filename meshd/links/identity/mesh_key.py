@@ -28,6 +28,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from meshd import system, user_text
 from meshd.errors import StateError, UsageError
 from meshd.system.state_folder import require_privacy, write_whole
+from meshd.vocabulary import ROOM_NUMBER_BITS
 
 SECRET_BYTES: Final = 32
 # The text form of a key ends with a checksum of this size, which detects typos.
@@ -110,6 +111,10 @@ class MeshKey:
     def mesh_id(self) -> str:
         """Derive the key's public id (12 hex digits), which appears in logs, `/status` and `meshd key show`."""
         return self._derive("mesh id", 6).hex()
+
+    def room_number(self) -> int:
+        """Derive the number that the room's first ``.local`` name spells. It is unrelated to the key's other ids."""
+        return int.from_bytes(self._derive("room name", 4)) % (1 << ROOM_NUMBER_BITS)
 
     def key_id(self) -> bytes:
         """Derive the 4-byte id that identifies this key in an encrypted datagram."""

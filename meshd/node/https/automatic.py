@@ -41,7 +41,10 @@ _log = logging.getLogger(__name__)
 
 
 class RoomCertificates:
-    """Issues this node's certificates and the CA certificate. ``names`` are the node's host names."""
+    """Issues this node's certificates and the CA certificate. ``names`` are the node's host names.
+
+    ``room_host`` returns the room's ``.local`` name, or "".
+    """
 
     def __init__(
         self,
@@ -49,7 +52,9 @@ class RoomCertificates:
         names: Collection[str],
         mesh_key: Callable[[], MeshKey],
         directory: Callable[[], Directory],
+        room_host: Callable[[], str] = str,
     ) -> None:
+        self._room_host = room_host
         self._given = spelled(config.given_hosts)
         self._names = spelled(names)
         self._mesh_key = mesh_key
@@ -75,7 +80,7 @@ class RoomCertificates:
 
     def covers(self, host: str) -> bool:
         """Return whether the cluster's CA can certify ``host``, which is one of this node's names or addresses."""
-        permitted = {"localhost", *self._given, *filter(is_private, self._names)}
+        permitted = {"localhost", *self._given, *filter(is_private, self._names), self._room_host()}
         return is_literal(host) or not permitted.isdisjoint(spelled([host]))
 
     def choose(self, call: TlsCall) -> ServerCertificate:
@@ -92,7 +97,7 @@ class RoomCertificates:
     def _hosts(self, call: TlsCall) -> tuple[str, ...]:
         own = spelled((call.local, "localhost", "127.0.0.1", "::1", *self._names, *self._given))
         private = tuple(filter(is_private, own))
-        if called := tuple(name for name in spelled([call.name]) if name in own):
+        if called := tuple(name for name in spelled([call.name]) if name in (*own, self._room_host())):
             return called
         if not is_private(call.local):
             return (call.local,)

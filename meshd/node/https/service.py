@@ -55,6 +55,7 @@ class HttpsService:
         access: Callable[[], Access],
         directory: Callable[[], Directory],
         on_names: Callable[[], None],
+        room_host: Callable[[], str] = str,
     ) -> None:
         check(config)
         self._log = log
@@ -67,7 +68,7 @@ class HttpsService:
         if config.tls_cert and config.tls_key:
             self._source = CertificateFiles(config.tls_cert, config.tls_key, log, on_names)
         else:
-            self._source = RoomCertificates(config, names, self._mesh_key, directory)
+            self._source = RoomCertificates(config, names, self._mesh_key, directory, room_host)
         self.acceptor = TlsAcceptor(self._source.choose) if config.speaks_https(keyed=bool(keys)) else None
         self.routes = TrustRoutes(partial(self._authority, http), access).routes
 
@@ -103,9 +104,10 @@ class HttpsService:
             hosts += filter(None, [own_host(self._source.hosts, self._given, self._names)])
         if first.is_loopback:
             hosts.append("localhost")
-        return Endpoint(next(filter(self._covers, hosts), first.host), first.port)
+        return Endpoint(next(filter(self.covers, hosts), first.host), first.port)
 
-    def _covers(self, host: str) -> bool:
+    def covers(self, host: str) -> bool:
+        """Return whether this node's certificate is valid for ``host``."""
         source = self._source
         return covers(source.hosts, host) if isinstance(source, CertificateFiles) else source.covers(host)
 
@@ -115,7 +117,7 @@ class HttpsService:
 
     def name_warning(self, http: Endpoint) -> str:
         """Return a warning if the certificate covers no known name or address of this node, or else an empty string."""
-        if self._covers(self.certified(http).host):
+        if self.covers(self.certified(http).host):
             return ""
         return (
             f"Browsers refuse https://{http}, and no name in the certificate is known to be this node's:"

@@ -15,6 +15,8 @@ export function startDetails() {
 export function showDetails(room, view) {
   say($("hive"), room.hive.summary);
   say($("seen-from"), `seen from ${room.status.name} (${room.status.state})`);
+  say($("room-url"), room.status.room_url ?? "");
+  $("room-address").hidden = !room.status.room_url;
   coverage(room.hive);
   findings(room.findings);
   keyed($("node-list"), view.devices, (peer) => peer.node_id, nodeRow, fillNode);

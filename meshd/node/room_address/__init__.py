@@ -1,0 +1,1 @@
+"""The room's address: one ``.local`` name that always resolves to a live node."""
