@@ -544,10 +544,14 @@ class Elector:
         return 0 not in replicas or 0 in replicas[layers.start : layers.end]
 
     def _move_if_still_useful(self, task: ReplicaTask, now: float) -> Move | None:
-        """Return the task's move if it still improves the room and this node is not draining, else None."""
+        """Return the task's move if it still improves the room and this node is not draining, else None.
+
+        A move into a gap ends once a peer has closed that gap. It might still add a replica, but its reload would
+        interrupt the requests that have just failed over to this node.
+        """
         if self._watch.mine is None or (mover := self._mover(now)) is None:
             return None
-        return still_worth(
+        move = still_worth(
             self._sizes,
             mover,
             self._partners(now),
@@ -556,6 +560,7 @@ class Elector:
             answers=self._answers(),
             loaded=self._loaded,
         )
+        return None if move is None or (task.why == "gap" and move.why != "gap") else move
 
     def _answers(self) -> bool:
         """Whether every layer is served now, as far as this node knows."""

@@ -170,6 +170,15 @@ def test_a_mover_claims_asks_drops_loads() -> None:
     assert play.elector.held == OTHER
 
 
+def test_a_move_into_a_gap_is_withdrawn_once_a_peer_has_closed_it():
+    play = spare()
+    play.until(SendClaim)
+    play.room(*(advert(number, 2100, (0, 15)) for number in (1, 2, 3)), advert(4, 2100, (15, 30)))
+    play.now = play.elector.deadline()
+    (withdrawn,) = play.elector.tick(play.now)
+    assert (withdrawn.claim.layers, play.elector.held) == (None, HALF)
+
+
 def test_no_promise_no_move() -> None:
     for answer in (False, None):
         play = spare()
