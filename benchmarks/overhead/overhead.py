@@ -12,6 +12,9 @@
 
 The other ``OVERHEAD_`` variables below set the models and sizes, and lists are separated by commas. An empty
 ``OVERHEAD_RELEASE`` omits the release. If a measurement fails, the others still run.
+
+The manual's stall for the MoE model of 13.4 GB is the longer of two rounds, in which a node is killed a minute after
+the first token.
 """
 
 import os

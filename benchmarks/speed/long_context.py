@@ -17,6 +17,8 @@ The server would take several times as long, so it restores a KV cache of the sa
 
 The other ``LONG_`` variables below set the families and sizes. Lists are separated by commas. The model files and their stores
 stay in the temporary folder, and take about 20 GB.
+
+At 16,000 tokens, the server starts from a saved KV cache of the same shape, which a narrower model computed.
 """
 
 import os
