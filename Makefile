@@ -53,7 +53,7 @@ help: ## what can be made
 .venv/gguf: .venv/ready .ci/gguf
 	@.ci/gguf
 
-demo: .venv/base ## four daemons on loopback answer a question while one is killed
+demo: .venv/base ## daemons on loopback elect their layers, and survive faults
 	@$(PREBUILT_LLAMA) || $(MAKE) --silent .venv/torch
 	@$(BIN)/meshd demo
 
