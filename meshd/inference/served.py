@@ -110,9 +110,9 @@ class ServedModel:
     def offered_projector(self) -> str:
         """The shortened hash of the vision projector that this node advertises, or "".
 
-        Only a node that holds layer 0 advertises it, because the projector's memory is budgeted with that layer.
+        Only a node that has the first layer, in memory or as a spare, advertises it.
         """
-        return self.projector[:16] if self.engine and self.engine.info.layers.start == 0 else ""
+        return self.projector[:16] if any(engine.info.layers.start == 0 for engine in self.engines) else ""
 
     def take_model(self, local: LocalModel) -> None:
         self.local = local
@@ -176,6 +176,7 @@ class ServedModel:
     def take_projector(self, sha256: str) -> None:
         self.projector = sha256
         self.no_projector = ""
+        self.changed.emit()
 
     def miss_projector(self, why: str) -> None:
         self.no_projector = why
@@ -199,6 +200,7 @@ class ServedModel:
             loading=loading,
             capability_version=CAPABILITY_VERSION,
             task=self.local.task,
+            projector=self.offered_projector,
             spares=(*map(self._offered_spare, self.spares.values()), *map(Spare, self.spares_coming)),
             spare_disk=self.spare_disk,
             no_spare=self.no_spare,
@@ -225,7 +227,6 @@ class ServedModel:
                 layers=self.stage.layers,
                 generation=info.generation,
                 layout=self.layout,
-                projector=self.offered_projector,
                 kv_tokens=max(1, min(info.kv_tokens, self.context_limit or spec.context)),
                 lasting_tokens=self.lasting_tokens if self.spares else 0,
                 split_tokens=info.kv_tokens if splits else 0,

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
 from typing import Final, TypeVar
 
 import trio
@@ -42,7 +43,7 @@ from meshd.inference.text import messages as wire
 from meshd.inference.text.child import ResourceLimitExceeded, TextChild
 from meshd.links.interface import Links, Message, Stream
 from meshd.memory_ledger import MemoryNeed, ledger
-from meshd.models.sizes.projector import image_cache_bytes
+from meshd.models.sizes.projector import PROCESS_BYTES, image_cache_bytes
 from meshd.models.storage.store import LocalModel
 from meshd.reconnect import GRACE_S, RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.system import device
@@ -150,10 +151,12 @@ class VisionService:
         return known
 
     async def _await_first_layer(self) -> None:
-        """Wait while the first layer is in no node's memory but is expected back. A spare does not encode images."""
+        """Wait while the first layer is in no node's memory but is expected back, and no spare can encode instead."""
         digest, watch, reconnect = self._local.spec.digest, LoadWatch(), ReconnectDeadline()
         until = trio.current_time() + GRACE_S
         while not (directory := self._roster.directory).replicas(_FIRST_LAYER, digest):
+            if encoders(directory, digest, ""):
+                return
             now = trio.current_time()
             if watch.has_advanced((node, load) for node, load in directory.loads(digest).items() if 0 in load.layers):
                 until = now + _LOAD_STALL_S
@@ -300,9 +303,8 @@ class VisionService:
             except CallerError as error:
                 if error.param != NEEDS_MEMORY:
                     raise
-                if 2 * size_bytes > ledger().obtainable_bytes and "encoder" in self._children:
-                    await self._children["encoder"].stop()
-                    await ledger().refresh()
+                if 2 * size_bytes > ledger().obtainable_bytes:
+                    await self._stop_encoder()
                 most_bytes = int(min(MAX_MEMORY_BYTES, ledger().obtainable_bytes))
                 if size_bytes >= most_bytes:
                     raise
@@ -320,9 +322,10 @@ class VisionService:
     async def _project(self, look: Look, pixels: wire.Pixels) -> CachedImage:
         began, arguments = trio.current_time(), [str(self._local.folder), str(self._threads or device.cores())]
         try:
-            made = await self._call(
-                "encoder", arguments, wire.ProjectPicture(pixels, look.rows), wire.Projected, ENCODE_TIMEOUT_S
-            )
+            async with self._encoder_memory():
+                made = await self._call(
+                    "encoder", arguments, wire.ProjectPicture(pixels, look.rows), wire.Projected, ENCODE_TIMEOUT_S
+                )
         except ResourceLimitExceeded as cost:
             raise EngineFailed(f"the model's projector takes {cost}") from None
         if look.rows:
@@ -330,6 +333,28 @@ class VisionService:
             text = f"encoded an image as {rows} rows in {seconds} s"
             self._log.emit("picture", text=text, model=self._local.spec.name, rows=rows, seconds=seconds)
         return self._remember(look, CachedImage(made.layout, made.rows, None if look.rows else pixels))
+
+    @asynccontextmanager
+    async def _encoder_memory(self) -> AsyncIterator[None]:
+        """Provide the memory of the encoder process for one call.
+
+        That memory is budgeted with the first layer. A node that has the layer only as a spare borrows it from the ledger.
+        """
+        engine, record = self._served.engine, self._local.projector
+        if record is None or (engine is not None and engine.info.layers.start == 0):
+            yield
+            return
+        async with ledger().reserve(MemoryNeed("encoding the image", record.size_bytes + PROCESS_BYTES)):
+            try:
+                yield
+            finally:
+                await self._stop_encoder()
+
+    async def _stop_encoder(self) -> None:
+        if child := self._children.get("encoder"):
+            with trio.CancelScope(shield=True):
+                await child.stop()
+            await ledger().refresh()
 
     async def _call(
         self, module: str, arguments: list[str], request: wire.TextRequest, shape: type[_T], limit_s: float
@@ -361,7 +386,7 @@ def encoders(directory: Directory, digest: str, sha256: str) -> dict[NodeId, str
     """Return the nodes that can encode images, each mapped to the hash of its vision projector.
 
     The nodes are in the order in which to try them for this image. Faster devices come first, and images are spread
-    over devices of similar speed by rendezvous hashing.
+    over devices of similar speed by rendezvous hashing. Nodes that have the first layer only as a spare come last.
     """
     members = [each for each in directory.replicas(_FIRST_LAYER, digest) if each.advert.offer.projector]
     fastest = min((each.advert.capability.layer_ms_64 for each in members), default=0.0) or math.inf
@@ -372,7 +397,8 @@ def encoders(directory: Directory, digest: str, sha256: str) -> dict[NodeId, str
             _sha256(f"{each.node_id} {sha256}".encode()),
         )
     )
-    return {each.node_id: each.advert.offer.projector for each in members}
+    spares = [each for each in directory.spares(digest) if 0 in (each.advert.offer.layers or ())]
+    return {each.node_id: projector for each in (*members, *spares) if (projector := each.advert.offer.projector)}
 
 
 def _sha256(data: bytes) -> str:

@@ -99,6 +99,7 @@ class ServingService:
         self._spares: SpareService | None = None
         self.pull = model.SourcePull(config, log)
         self._problem = NO_REASON  # This explains why the tokenizer is not running.
+        self._projector_lock = trio.Lock()
         self._text_tried = trio.Event()  # This is set after the first attempt to start the tokenizer.
         self._engines_changed = Wakeup()
         self.unknown_architecture = ""  # If this device's llama.cpp lacks the model's architecture, this says so.
@@ -313,13 +314,20 @@ class ServingService:
 
             return self._admission.proving(load)
 
+        from_disk = replica.kv.making_space(self._admission.proving(stage_loader(self.placement).from_disk))
+
+        async def load_spare(layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
+            if layers.start == 0:  # Text must not wait for the projector's download.
+                nursery.start_soon(self._load_projector, weights, lambda _share: None)
+            return await from_disk(layers, generation, progress)
+
         self._spares = spares = SpareService(
             self._roster,
             self._log,
             local=served,
             served=self.served,
             store=self._spare_store,
-            load=replica.kv.making_space(self._admission.proving(stage_loader(self.placement).from_disk)),
+            load=load_spare,
             takes_part=lambda: replica.assigned is not None or bool(self.served.stage.reason),
         )
         nursery.start_soon(spares.run)
@@ -385,7 +393,8 @@ class ServingService:
         if served.local is None or served.local.projector is None or served.projector:
             return
         try:
-            await weights.ensure_sidecar(served.local, PROJECTOR, served.local.projector, progress)
+            async with self._projector_lock:
+                await weights.ensure_sidecar(served.local, PROJECTOR, served.local.projector, progress)
         except MeshdError as error:
             served.miss_projector(f"this node lacks the model's projector, so it encodes no images: {error.message}")
             self._log.emit("failed", level="warning", reason=served.no_projector)

@@ -11,11 +11,12 @@ from PIL import Image
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.cli.local_room import LocalRoom
+from meshd.cli.shared.reports import first_hive
 from tests.chain.vision.tiny import KINDS, bomb, library_answer, noise, part, saved, tiny_projector
 from tests.inference.text.tokenizers_on_disk import CHATML
 from tests.models.tiny_gguf import tiny_gguf
 from tests.room.failures.forwarding import entry, filled, passing_on
-from tests.rooms import PATIENCE_S, meshd, streamed
+from tests.rooms import PATIENCE_S, meshd, streamed, until
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 
@@ -109,6 +110,22 @@ def test_a_forwarded_answer_about_a_picture_goes_on_at_another_entry(store):
             seen = streamed(client, strike=lambda _: pair.kill(entry(pair)), hops=(0,), after=2, **ask)
     assert seen.struck
     assert (seen.tokens, seen.text) == (calm.tokens, calm.text)
+
+
+def test_a_spare_of_the_first_layer_encodes_a_new_picture(store):
+    with LocalRoom("tiny", store=store, common=["--threads", "1", "--spare-disk-mb", "500"]) as pair:
+        for name, layers in (("a", "0..4"), ("b", "4..8")):
+            pair.add(name, "--layers", layers, "--capacity-mb", "600")
+            pair.store = None
+        pair.wait(nodes=2, replicas=1, timeout_s=PATIENCE_S)
+        ask = {"messages": [question(8)], "max_tokens": 8}
+        with pair.client("a") as first, pair.client("b") as second:
+            until(lambda: first_hive(second).slowdowns.get("a"), "b has a spare")
+            calm = first.post("/chain", ask)
+            assert encoded(pair, ["b"]) == 0
+            pair.kill("a")
+            assert second.post("/chain", ask)["tokens"] == calm["tokens"]
+        assert encoded(pair, ["b"]) == 1
 
 
 def test_deaths_change_no_token_and_encode_nothing(room):
