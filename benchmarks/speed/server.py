@@ -14,8 +14,8 @@ Qwen3.6's shapes. meshd does not quantise SmolLM3, so that must be given as a fi
 ``drafts`` pulls SmolLM2-135M, with which both programs then guess.
 
 The manual's figures for Granite Q8_0 and SmolLM2-1.7B Q4_K_M have three rounds, no draft model, and ``SERVER_TOKENS=32,200,16``,
-except for Granite on the EPYC. On the EPYC, SmolLM2's throughput against the server is the lower of two rounds. For long contexts,
-the faster of the server's two attention modes counts.
+except for Granite on the EPYC. On the EPYC, SmolLM2's throughput against the server is the lower of two rounds. For long
+contexts, the faster of the server's two attention modes counts.
 """
 
 import itertools

@@ -25,8 +25,8 @@ from meshd.vocabulary import LayerRange
 TIMEOUT_S: Final = 300.0
 FAULTY: Final = "faulty"
 _POLL_S: Final = 0.1
-# A slowed node alternates between a pause of the first length and a run of the second.
-_PAUSE_S, _RUN_S = 0.04, 0.005
+# A slowed node alternates between runs and pauses. The pauses grow, because on a busy machine the other routes are slow too.
+_RUN_S, _FIRST_PAUSE_S, _LONGEST_PAUSE_S, _PAUSE_GROWTH = 0.005, 0.04, 0.2, 1.02
 _SLOW_SHARE: Final = 2 / 3  # A route counts as slow below this share of the best route's speed.
 _SAMPLE_TOKENS: Final = 9  # The bandit ignores shorter responses.
 _MAX_SAMPLES: Final = 40
@@ -215,15 +215,16 @@ class DemoRoom:
             say(f"{self._entry} sends no traffic to other nodes, so there is none to take from a slow one")
             return
         say(f"slowing {slow} down, which has {before:.0%} of the traffic")
-        count = 0
         with self._slowed(slow):
-            while not (_is_measured_slow(routes, slow) and _share(routes, slow) <= before / 2):
-                if count == _MAX_SAMPLES:
-                    raise _bug(f"the bandit still sends {_share(routes, slow):.0%} of the traffic to the slow node")
+            for _ in range(_MAX_SAMPLES):
                 self._sample()
-                routes, count = self._routes(), count + 1
+                routes = self._routes()
+                if has_left := _is_measured_slow(routes, slow) and _share(routes, slow) <= before / 2:
+                    break
         shown = [route for route in routes if route["samples"] or route["expected_share"] >= 0.1]
         console.print(tables.routes_table({"models": {"": {"candidates": shown}}}))
+        if not has_left:
+            raise _bug(f"the bandit still sends {_share(routes, slow):.0%} of the traffic to the slow node")
 
     def _sample(self) -> None:
         with self.room.client(self._entry) as client:
@@ -240,10 +241,12 @@ class DemoRoom:
         processes = self.room.processes(name)
 
         def throttle() -> None:
+            pause_s = _FIRST_PAUSE_S
             while not has_ended.wait(_RUN_S):
                 for pid in processes:
                     system.suspend(pid)
-                time.sleep(_PAUSE_S)
+                time.sleep(pause_s)
+                pause_s = min(pause_s * _PAUSE_GROWTH, _LONGEST_PAUSE_S)
                 for pid in processes:
                     system.resume(pid)
 
