@@ -11,7 +11,7 @@ from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.supervisor import compute
 from meshd.inference.worker.kv.ledger import LIVE_CHAT_TTL_S
 from meshd.models.hash_model import KV_BYTES, HashModel
-from tests.chain.replication.rooms import WHOLE, virtual
+from tests.chain.replication.rooms import BACK, FRONT, WHOLE, virtual
 
 SPEC = HashModel(len(WHOLE)).spec
 
@@ -70,6 +70,17 @@ async def test_an_old_conversation_gives_way_to_the_copy_of_a_running_answer(cop
     assert await restored(engine, "c", 200) == 200
     assert await cached(engine, "b", 448) == 447
     assert await cached(engine, "a", 448) < 448 - 200
+
+
+@virtual
+async def test_a_copy_still_protects_the_other_stage_after_one_has_failed_over():
+    engine = standby()
+    await cached(engine, "a", 448)
+    await trio.sleep(LIVE_CHAT_TTL_S)
+    await copy_to(engine, "c", 200)
+    assert await engine.restore(Restore("c", FRONT, "c", 0, 200, 200, 0)) == 200
+    await cached(engine, "b", 256)
+    assert await engine.restore(Restore("c", BACK, "c", 0, 200, 200, 0)) == 200
 
 
 @virtual
