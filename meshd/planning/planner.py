@@ -12,7 +12,8 @@ carries out the node's own part. A room with one model follows the same steps, b
 4. Models get replicas up to the target, and may evict the surplus replicas of lower-priority models to do so.
 5. Devices that still hold nothing get extra replicas. Leftover memory on other devices becomes KV cache.
 6. The default model outranks models that are in no greater demand. It evicts their surplus replicas to gain a replica
-   or a longer context. For a longer context, it also takes free memory beside them.
+   or a longer context. For a longer context, it also takes free memory beside them. While it is in use, no other
+   model gains a surplus replica that would shorten that context.
 7. If one node alone holds the default model, another node loads a shard beside its own models, and so keeps a spare.
 
 `assign` partitions the layers in every step, but ranges that are already on disk are kept unless a new partition is
@@ -264,11 +265,17 @@ def _yielding_to_default(
     goal: Layout, before: Layout, default: PlannedModel, nodes: frozenset[NodeId]
 ) -> list[ModelPart]:
     """Return the surplus replicas on ``nodes`` that the default model may evict."""
-    others = [other for other in _others(goal, default) if _should_yield(other, default)]
-    surplus = [part for other in others for part in _dispensable(goal, other, replace(default, nodes=nodes), 1)]
-    # Shards that are protected from eviction stay, unless this plan has only just added them. Those are not loaded yet,
-    # so dropping them costs nothing.
-    return [part for part in surplus if not (part.pinned_by_turn and part in before.parts)]
+
+    def gives_way(other: PlannedModel, part: ModelPart) -> bool:
+        if part in before.parts:
+            return _should_yield(other, default) and not part.pinned_by_turn
+        # A shard that this plan has only just added is not loaded yet, so dropping it costs nothing. Loading it for a
+        # burst of requests would cut the chats that the default model is serving.
+        return _should_yield(other, default) or default.demand >= Demand.RECENT
+
+    taker = replace(default, nodes=nodes)
+    surplus = ((other, part) for other in _others(goal, default) for part in _dispensable(goal, other, taker, 1))
+    return [part for other, part in surplus if gives_way(other, part)]
 
 
 def _add_default_shards(goal: Layout, default: PlannedModel, settings: ElectionSettings) -> Layout:

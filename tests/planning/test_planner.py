@@ -145,6 +145,15 @@ def test_a_spare_replica_leaves_and_stays_away_if_it_shortens_the_conversations_
     assert plan(goal, S).parts == goal.parts
 
 
+@pytest.mark.parametrize(("demand", "spare"), [(Demand.KEPT, 1), (Demand.RECENT, 0), (Demand.BUSY, 0)])
+def test_a_busy_model_gains_no_replica_that_shortens_the_context_of_a_default_in_use(demand, spare):
+    devices = {node: RoomDevice(node, 5, 1.0) for node in "ab"}
+    default = model(3, demand, nodes="a", devices=devices)
+    default = replace(default, footprint=Footprint(replace(footprint(3).spec, context=1 << 17)))
+    models = [default, model(1, Demand.BUSY, devices=devices, position=1)]
+    assert replicas(plan(room([4, 4], models, whole("a", 3), whole("b", 1)), S)) == [1, 1 + spare]
+
+
 def test_nothing_leaves_for_a_model_that_cannot_fit():
     before = room([8, 8], [model(8), model(17, Demand.OVERDUE)], whole("a", 8), whole("b", 8))
     assert not can_load(before, before.models[1])
