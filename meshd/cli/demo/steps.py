@@ -27,7 +27,6 @@ FAULTY: Final = "faulty"
 _POLL_S: Final = 0.1
 # A slowed node alternates between runs and pauses. The pauses grow, because on a busy machine the other routes are slow too.
 _RUN_S, _FIRST_PAUSE_S, _LONGEST_PAUSE_S, _PAUSE_GROWTH = 0.005, 0.04, 0.2, 1.02
-_SLOW_SHARE: Final = 2 / 3  # A route counts as slow below this share of the best route's speed.
 _SAMPLE_TOKENS: Final = 9  # The bandit ignores shorter responses.
 _MAX_SAMPLES: Final = 40
 
@@ -215,7 +214,10 @@ class DemoRoom:
             say(f"{self._entry} sends no traffic to other nodes, so there is none to take from a slow one")
             return
         say(f"slowing {slow} down, which has {before:.0%} of the traffic")
+        busiest = max((route for route in routes if _uses(route, slow)), key=lambda route: _share([route], slow))
         with self._slowed(slow):
+            # Without this request, the bandit could leave the node by chance, before it has seen the slowdown.
+            self._sample([hop["name"] for hop in busiest["hops"]])
             for _ in range(_MAX_SAMPLES):
                 self._sample()
                 routes = self._routes()
@@ -226,9 +228,9 @@ class DemoRoom:
         if not has_left:
             raise _bug(f"the bandit still sends {_share(routes, slow):.0%} of the traffic to the slow node")
 
-    def _sample(self) -> None:
+    def _sample(self, route: Sequence[str] = ()) -> None:
         with self.room.client(self._entry) as client:
-            client.ask("1, 2, 3, 4, 5, 6,", max_tokens=_SAMPLE_TOKENS)
+            client.ask("1, 2, 3, 4, 5, 6,", max_tokens=_SAMPLE_TOKENS, route=list(route) or None)
 
     def _routes(self) -> list[Route]:
         with self.room.client(self._entry) as client:
@@ -281,7 +283,7 @@ class DemoRoom:
 
 
 def _uses(route: Route, name: str) -> bool:
-    return f"{name}[" in route["signature"]
+    return any(hop["name"] == name for hop in route["hops"])
 
 
 def _share(routes: Sequence[Route], name: str) -> float:
@@ -290,8 +292,8 @@ def _share(routes: Sequence[Route], name: str) -> float:
 
 
 def _is_measured_slow(routes: Sequence[Route], name: str) -> bool:
-    """Return whether a route through the node ``name`` has been measured as clearly slower than the best."""
-    return any(_uses(route, name) and (route["coefficient"] or 1.0) < _SLOW_SHARE for route in routes)
+    """Return whether a route through the node ``name`` has been measured as slower than the best."""
+    return any(_uses(route, name) and (route["coefficient"] or 1.0) < 1.0 for route in routes)
 
 
 def _hops(response: Response) -> str:
