@@ -20,7 +20,7 @@ from tests.status.rooms import ROOMS, reported
 ADDED = {"reason_code", "damage", "spare", "spare_token_ms", "spare_replicas", "without", "from_disk"}
 ADDED |= {"placement", "gpus", "ram_mb_per_s", "loaded", "no_spare", "disk_mb", "disk_free_mb", "kv_type"}
 ADDED |= {"reading", "last_read", "agent_requests", "context_after_failure"}
-ADDED |= {"cache_disk_mb", "ready_in_s", "spares", "trial", "link_bytes_per_s", "memory"}
+ADDED |= {"cache_disk_mb", "ready_in_s", "spares", "trial", "link_bytes_per_s", "memory", "room_url"}
 WIDTH = 150
 
 live = cache(reported)
