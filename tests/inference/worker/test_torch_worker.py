@@ -105,7 +105,8 @@ async def check_stateless(engine: WorkerEngine) -> None:
 
 
 async def check_drop(engine: WorkerEngine) -> None:
-    assert engine.health().tick > 0
+    while not engine.health().tick:  # The health arrives with the next heartbeat.
+        await trio.testing.wait_all_tasks_blocked(0.01)
     for name in PROMPTS:
         for session in (name, name + "-back", name + "-again"):
             engine.drop(SessionId(session))
