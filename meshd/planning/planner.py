@@ -203,11 +203,13 @@ def _yields(other: PlannedModel, model: PlannedModel) -> bool:
 def _replicate(layout: Layout, covered: Iterable[PlannedModel], settings: ElectionSettings) -> Layout:
     """Add replicas up to the target, first for models in use."""
     models, target, added = list(covered), settings.target_replicas, 0
+    # A replica that this step adds has no time slice yet. Otherwise the plan would add one that the next plan evicts.
+    pinned = {part for part in layout.parts if part.pinned_by_turn}
     while added < MAX_REPLICAS_ADDED and (
         models := [model for model in models if model.replicas(layout.parts) < target]
     ):
         _, _, at = min((m.demand < Demand.RECENT, m.replicas(layout.parts), at) for at, m in enumerate(models))
-        victims = ([part] for part in _surplus(layout, models[at], target) if not part.pinned_by_turn)
+        victims = ([part] for part in _surplus(layout, models[at], target) if part not in pinned)
         if (after := _with_replica(layout, models[at], victims, settings)) is None:
             del models[at]
         else:

@@ -135,6 +135,13 @@ def test_the_default_takes_the_second_replica_of_a_model_that_is_used_no_more(de
     assert replicas(plan(room([8, 8, 8], [model(8, default), model(7, earlier, position=1)], *parts), S)) == after
 
 
+def test_a_replica_that_has_left_for_the_default_does_not_return():
+    models = [model(8), model(2, position=1, used=5)]
+    emptied = room([10, 9], models, whole("a", 8), whole("a", 2))
+    assert plan(emptied.changed(adding=[whole("b", 2)]), S).of_node("b") == {"8": LayerRange(0, 8)}
+    assert plan(emptied, S).of_node("b") == {"8": LayerRange(0, 8)}
+
+
 @pytest.mark.parametrize(("capacity_mb", "spare"), [(5, 0), (500, 1)])
 def test_a_spare_replica_leaves_and_stays_away_if_it_shortens_the_conversations_of_the_default(capacity_mb, spare):
     devices = {node: RoomDevice(node, capacity_mb, 1.0) for node in "ab"}
