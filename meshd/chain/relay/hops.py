@@ -303,6 +303,7 @@ class HopTable:
             return self._settle(job, outcome, now)
         self._queue.tried(job)
         effects = self._settle(job, outcome, now)
+        self._expire_swaps()
         return effects if job in self._queue else [*effects, *self._queue.try_next()]
 
     def _settle(self, job: Begin | Compute | ReadLog | TakeOver, outcome: Outcome, now: float) -> list[Effect]:
@@ -374,12 +375,12 @@ class HopTable:
     def tick(self, now: float) -> list[Effect]:
         """Expire idle sessions, resend unanswered `Need` requests, and retry the first computation waiting for memory."""
         effects = self._vacate_unused_spares(now - SESSION_IDLE_TIMEOUT_S)
+        if not self._queue:
+            self._expire_swaps()
         for session, state in list(self._sessions.items()):
             if now >= state.forget_at:
                 effects += self._forget([session])
                 continue
-            if state.swap is _SwapState.DONE and not self._queue:  # It was not preempted, and outgrows what was saved.
-                state.swap = _SwapState.NOT_STARTED
             for hop in state.hops.values():
                 effects += hop.tick(now)
         return [*effects, *self._queue.try_next()]
@@ -629,6 +630,12 @@ class HopTable:
             return []
         state.swap = _SwapState.RUNNING
         return [SwapOut(session)]
+
+    def _expire_swaps(self) -> None:
+        """Forget the finished swaps that no preemption has followed, because their sessions outgrow what was saved."""
+        for state in self._sessions.values():
+            if state.swap is _SwapState.DONE:
+                state.swap = _SwapState.NOT_STARTED
 
     def _can_wait_its_turn(self, job: Job, holders: Iterable[SessionId]) -> bool:
         """Return whether a restore may wait even for the lower-priority sessions among ``holders``.

@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from meshd.chain.effects import Compute, Forget, ReadLog, Send, Vacate
+from meshd.chain.effects import Compute, Forget, ReadLog, Send, SwapOut, Vacate
 from meshd.chain.effects import HopEffect as Effect
 from meshd.chain.messages import Ask, End, Fill, LossReason, Lost, Need, Open, Phase, Progress, Reply, Step
 from meshd.chain.relay.hop import FILL_ROWS, NEED_BYTES, NEED_RETRY_S
@@ -557,6 +557,23 @@ def test_memory_of_abandoned_sessions_goes_to_a_run_that_was_refused() -> None:
     ((_, lost),) = sent(table.settle(job, RunFailed(LossReason.FULL), 2.0))
     assert isinstance(lost, Lost)
     assert lost.why is LossReason.FULL
+
+
+def test_a_session_that_ran_on_after_its_swap_is_swapped_out_again() -> None:
+    table, full, ran = hops(), RunFailed(LossReason.FULL), Ran(rows=b"y" * 48)
+    table.is_swappable = lambda _hop: True
+    table.settle(compute(table.receive(changed(STEP, rank=9), A, 0.0)), ran, 0.0)
+    first, second = (
+        compute(table.receive(changed(STEP, session=other(letter), rank=rank), A, 0.0))
+        for letter, rank in (("c", 1), ("d", 2))
+    )
+    assert table.settle(first, full, 0.0) == [SwapOut(SESSION)]
+    assert table.settle(second, full, 0.0) == []
+    assert table.swapped_out(SESSION) == [first]
+    assert table.settle(first, ran, 0.0)[-1] == second
+    assert table.settle(second, full, 0.0) == [SwapOut(SESSION)]
+    assert table.swapped_out(SESSION) == [second]
+    assert Forget(SESSION) in table.settle(second, full, 0.0)
 
 
 def test_steps_of_abandoned_sessions_do_not_hold_up_a_request_that_begins() -> None:
