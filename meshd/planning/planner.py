@@ -203,13 +203,11 @@ def _yields(other: PlannedModel, model: PlannedModel) -> bool:
 def _replicate(layout: Layout, covered: Iterable[PlannedModel], settings: ElectionSettings) -> Layout:
     """Add replicas up to the target, first for models in use."""
     models, target, added = list(covered), settings.target_replicas, 0
-    # A replica that this step adds has no time slice yet. Otherwise the plan would add one that the next plan evicts.
-    pinned = {part for part in layout.parts if part.pinned_by_turn}
     while added < MAX_REPLICAS_ADDED and (
         models := [model for model in models if model.replicas(layout.parts) < target]
     ):
         _, _, at = min((m.demand < Demand.RECENT, m.replicas(layout.parts), at) for at, m in enumerate(models))
-        victims = ([part] for part in _surplus(layout, models[at], target) if part not in pinned)
+        victims = ([part] for part in _surplus(layout, models[at], target) if not part.pinned_by_turn)
         if (after := _with_replica(layout, models[at], victims, settings)) is None:
             del models[at]
         else:
@@ -269,11 +267,10 @@ def _yielding_to_default(
     """Return the surplus replicas on ``nodes`` that the default model may evict."""
 
     def gives_way(other: PlannedModel, part: ModelPart) -> bool:
-        if part in before.parts:
-            return _should_yield(other, default) and not part.pinned_by_turn
         # A shard that this plan has only just added is not loaded yet, so dropping it costs nothing. Loading it for a
         # burst of requests would cut the chats that the default model is serving.
-        return _should_yield(other, default) or default.demand >= Demand.RECENT
+        would_cut_chats = part not in before.parts and default.demand >= Demand.RECENT
+        return would_cut_chats or (_should_yield(other, default) and not part.pinned_by_turn)
 
     taker = replace(default, nodes=nodes)
     surplus = ((other, part) for other in _others(goal, default) for part in _dispensable(goal, other, taker, 1))
@@ -476,8 +473,17 @@ def _gpus_left(gpus: Iterable[GpuMemory], taken_mb: int) -> tuple[GpuMemory, ...
 
 
 def _adding(layout: Layout, model: PlannedModel, footprint: Footprint, decisions: Mapping[NodeId, Decision]) -> Layout:
+    """Return the layout with new shards. They have no time slice yet, so a later step of this plan may drop them."""
     parts = [
-        ModelPart(node, model.digest, each.layers, footprint.size_bytes(each.layers), node in model.nodes, why=each.why)
+        ModelPart(
+            node,
+            model.digest,
+            each.layers,
+            footprint.size_bytes(each.layers),
+            movable=node in model.nodes,
+            pinned_by_turn=False,
+            why=each.why,
+        )
         for node, each in decisions.items()
         if each.layers is not None
     ]
