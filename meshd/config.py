@@ -27,7 +27,7 @@ from meshd import node_names, user_text
 from meshd.errors import LocalError, UsageError
 from meshd.models.dtypes import SAFETENSORS
 from meshd.system import device
-from meshd.vocabulary import DEFAULT_SESSIONS, HTTP_PORT, KV_TYPES, MESH_PORT, Endpoint, LayerRange
+from meshd.vocabulary import DEFAULT_SESSIONS, HTTP_PORT, KV_TYPES, MAX_KV_RESERVE, MESH_PORT, Endpoint, LayerRange
 
 _FOREIGN_SETTING_NAMES: Final = {  # This maps other servers' setting names to ours, for "did you mean" suggestions.
     "port": "http",
@@ -135,7 +135,7 @@ class Config:
     )
     target_replicas: int = _option(parsers.integer(1, 64), 2, "N", "how many replicas each layer should have")
     kv_reserve: float = _option(
-        parsers.number(0, 0.9), 0.2, "F", "minimum fraction of the capacity reserved for the KV cache"
+        parsers.number(0, MAX_KV_RESERVE), 0.2, "F", "minimum fraction of the capacity reserved for the KV cache"
     )
     lane_fraction: float = _option(
         parsers.number(0, 1), 0.6, "F", "hold the whole model when it is below this fraction of the capacity"

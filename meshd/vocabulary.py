@@ -28,6 +28,7 @@ _SLOWEST_BYTES_PER_S: Final = 2 * MB
 MAX_LAYERS: Final = 1 << 20
 # A node serves at most this many models, because its advertisement of them must fit in one datagram.
 MAX_MODELS: Final = 6
+MAX_KV_RESERVE: Final = 0.9  # At most this fraction of a node's capacity may be reserved for the KV cache.
 MAX_LAMPORT_TIME: Final = 1 << 48
 MAX_SPARES: Final = 4  # A node keeps at most this many layer ranges of a model on disk for failover (spares).
 MAX_STORED: Final = 6  # A node advertises at most this many on-disk layer ranges per model (`Offer.stored`).

@@ -10,7 +10,7 @@ import math
 from typing import Final
 
 from meshd.planning.settings import ElectionSettings
-from meshd.vocabulary import MB
+from meshd.vocabulary import MAX_KV_RESERVE, MB
 
 # An engine worker uses this much before it loads a layer (measured with torch and transformers on a CPU).
 RUNTIME_MB: Final = 330
@@ -18,7 +18,6 @@ MAX_CAPACITY_MB: Final = 1 << 40  # An advertised capacity above one exabyte is 
 HEADROOM_MB: Final = 256  # This much memory is left for the OS and other programs.
 # The planner assumes this compute time per layer for a device that has no valid measurement.
 _UNKNOWN_LAYER_MS: Final = 5.0
-_MAX_KV_RESERVE: Final = 0.9  # ``--kv-reserve`` accepts no more.
 
 
 def measured_capacity_mb(available_mb: float, runtime_mb: int = RUNTIME_MB) -> int:
@@ -61,7 +60,7 @@ def capacity_for(weight_bytes: int, settings: ElectionSettings) -> int:
 def fractions_for(weight_bytes: int, kv_bytes: int) -> tuple[float, float] | None:
     """Return the KV reserve and lane fraction that keep ``kv_bytes`` beside these weights, or None if the defaults do."""
     usual = ElectionSettings()
-    reserve = min(math.ceil(100 * kv_bytes / (kv_bytes + weight_bytes)) / 100, _MAX_KV_RESERVE)
+    reserve = min(math.ceil(100 * kv_bytes / (kv_bytes + weight_bytes)) / 100, MAX_KV_RESERVE)
     if reserve <= usual.kv_reserve:
         return None
     return reserve, round(usual.lane_fraction * (1 - reserve) / (1 - usual.kv_reserve), 3)

@@ -45,7 +45,7 @@ from meshd.planning.room import Room, RoomDevice, takes_part
 from meshd.planning.settings import ElectionSettings
 from meshd.planning.verdict import Fits, Shortage, TooLarge, judge
 from meshd.status.documents import ModelEntry, PeerEntry
-from meshd.vocabulary import F16, MAX_MODELS, Q8, ModelSpec, NodeId
+from meshd.vocabulary import F16, MAX_KV_RESERVE, MAX_MODELS, Q8, ModelSpec, NodeId
 
 EXIT_FULLY_REPLICATED = (
     3  # `meshd elect` exits with this status if every layer already has its target number of replicas.
@@ -141,7 +141,7 @@ def plan(
         typer.Option(
             "--kv-reserve",
             min=0,
-            max=0.9,
+            max=MAX_KV_RESERVE,
             help="Fraction of each device's memory reserved for the context (KV cache); default: 0 with --nodes.",
         ),
     ] = None,

@@ -52,7 +52,7 @@ class RoomCertificates:
         names: Collection[str],
         mesh_key: Callable[[], MeshKey],
         directory: Callable[[], Directory],
-        room_host: Callable[[], str] = str,
+        room_host: Callable[[], str] = lambda: "",
     ) -> None:
         self._room_host = room_host
         self._given = spelled(config.given_hosts)

@@ -55,7 +55,7 @@ class HttpsService:
         access: Callable[[], Access],
         directory: Callable[[], Directory],
         on_names: Callable[[], None],
-        room_host: Callable[[], str] = str,
+        room_host: Callable[[], str] = lambda: "",
     ) -> None:
         check(config)
         self._log = log

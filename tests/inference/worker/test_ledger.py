@@ -200,7 +200,7 @@ def test_a_passing_copy_needs_no_space_until_it_is_large(monkeypatch):
 
     for start in range(0, 3000, 600):
         store(start)
-        node.store.restored("p", start + 600, is_used_up=False)
+        node.store.restored("p", start + 600, is_fully_restored=False)
     store(3000)
     with pytest.raises(Busy):
         store(3600)

@@ -174,8 +174,8 @@ class WorkerReplication:
         kept = start if source is None else end if ask.move else 0
         failover = ask.source == ask.session
         # A cache that has other layers too must still protect the stages that run those.
-        is_used_up = failover and copy is not None and all(layer in ask.layers for layer in copy.layers)
-        takes_over = self._is_pooled and is_used_up and source is None and ask.source in self.store.copies
+        is_fully_restored = failover and copy is not None and all(layer in ask.layers for layer in copy.layers)
+        takes_over = self._is_pooled and is_fully_restored and source is None and ask.source in self.store.copies
         with self.store.handing_over(ask.source) if takes_over else nullcontext():
             state = self._sessions.open(
                 ask.session,
@@ -189,7 +189,7 @@ class WorkerReplication:
         if source is None and copy is not None:
             self.release_memory()
             self._write(state, copy, ask, start, end)
-            self.store.restored(ask.source, end, is_used_up=is_used_up)
+            self.store.restored(ask.source, end, is_fully_restored=is_fully_restored)
         elif source is not None and not ask.move:
             state.copy_from(source.state, end)
         self._sessions.touch(ask.session, ask.layers, now)

@@ -259,14 +259,14 @@ class ReplicationStore:
                 self._book(session, former_use)
             raise
 
-    def restored(self, session: SessionId, end: int, *, is_used_up: bool) -> None:
+    def restored(self, session: SessionId, end: int, *, is_fully_restored: bool) -> None:
         """Update the memory accounting after a session was restored up to ``end`` from its replicated KV cache.
 
-        A cache that ``is_used_up`` is evicted first. This does nothing if the cache was evicted during the restore.
+        A cache that ``is_fully_restored`` is evicted first. This does nothing if the cache was evicted during the restore.
         """
         if copy := self.copies.get(session):
             copy.drop_before(end if copy.is_passing else 0)
-            self._book(session, Use.RESTORED_COPY if is_used_up else None)
+            self._book(session, Use.RESTORED_COPY if is_fully_restored else None)
 
     def drop_restored(self) -> None:
         """Discard the replicated KV caches whose sessions have been restored."""
