@@ -211,6 +211,9 @@ class HopSession:
         # This many tokens may be restorable from a replicated KV cache. The value is reset after the first attempt to
         # restore them.
         self.restorable_tokens = 0
+        # If set, the session's token ids are on their way, and may identify a cached prefix. The stage then delays its
+        # first request for missing inputs until they arrive, or until that request would be resent.
+        self.expects_transcript = False
         self._announced: Route = ()  # These standbys were last reported to the entry node.
         # This is the id of the pending engine call that restores a replicated KV cache, if any.
         self._restoring: int | None = None
@@ -334,6 +337,13 @@ class HopSession:
             return [self._lost(step.attempt, LossReason.FULL, "too many steps are queued at this hop")]
         self._queue.append(item)
         return self._start_next(now)
+
+    def transcript_arrived(self, restorable_tokens: int, now: float) -> list[Effect]:
+        """Start the work that has waited for the session's token ids (`expects_transcript`)."""
+        self.expects_transcript = False
+        self.restorable_tokens = restorable_tokens
+        self._want = None
+        return [*self._serve_pending_needs(now), *self._start_next(now)]
 
     def void(self, void: Void, now: float, *, abort: bool) -> list[Effect]:
         """Drop the speculative steps that follow a rejected draft. With ``abort``, also cancel a running one."""
@@ -585,6 +595,8 @@ class HopSession:
 
     def supersede(self, attempt: int) -> None:
         """Drop the queued work of earlier attempts, but keep the computed state."""
+        if self.attempt >= 0:  # Only the first attempt waits, so that resends cannot prolong the wait.
+            self.expects_transcript = False
         self.attempt = attempt
         self._announced = ()
         self._queue.clear()
@@ -800,7 +812,7 @@ class HopSession:
         first_bytes = min(upto - self.have, FILL_ROWS) * self.row_bytes if origin else 0
         wait_s = max(NEED_RETRY_S, first_bytes / _SLOW_BYTES_PER_S)
         self._want = _RowRequest(key, source, origin, self.have, self.have, upto, now, now + wait_s, wait_s)
-        return self._ask_upstream(self._want, now)
+        return [] if self.expects_transcript else self._ask_upstream(self._want, now)
 
     def _ask_for_more(self, now: float) -> list[Effect]:
         """Request the next batch of missing inputs, provided that the local backlog is small enough.
@@ -814,6 +826,7 @@ class HopSession:
         return self._ask_upstream(want, now)
 
     def _ask_upstream(self, want: _RowRequest, now: float) -> list[Effect]:
+        self.expects_transcript = False
         want.again_at = now + want.wait_s
         if want.next >= want.upto:  # The missing rows have become available in the meantime.
             self._want = None

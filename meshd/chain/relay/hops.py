@@ -49,6 +49,7 @@ from meshd.chain.messages import (
     Transcribe,
     Void,
 )
+from meshd.chain.prefix_cache.thresholds import WAIT_TOKENS
 from meshd.chain.relay.hop import HopSession
 from meshd.chain.relay.memory_queue import Job, MemoryQueue, Priority
 from meshd.chain.transcript import Transcript
@@ -78,6 +79,7 @@ class HeldLayers(Struct, frozen=True):
     kv_tokens: int = 0  # This is the KV cache capacity (`EngineInfo.kv_tokens`).
     row_bytes: int = 0  # This is the maximum size of one token's hidden state.
     is_needed: bool = False  # This is True for a spare whose layers no node has in memory (`EngineInfo.needed`).
+    is_replicated: bool = False  # This is True if the engine takes part in KV replication.
 
 
 class LoggedRows(Struct, frozen=True):
@@ -282,7 +284,7 @@ class HopTable:
                 for hop in state.hops.values():
                     effects += hop.void(message, now, abort=not self._queue)
             case Transcribe() if state is not None and source == state.entry:
-                state.transcript.extend(message.tokens)
+                effects = self._transcribe(state, message, now)
             case Transcribe() if state is None:
                 self._expect(message, source)
             case Ask():
@@ -397,6 +399,11 @@ class HopTable:
 
     # --- internals ----------------------------------------------------------------------------------------------------
 
+    def _transcribe(self, state: _SessionHops, told: Transcribe, now: float) -> list[Effect]:
+        state.transcript.extend(told.tokens)
+        waiting = [hop for hop in state.hops.values() if hop.expects_transcript]
+        return [each for hop in waiting for each in hop.transcript_arrived(self.copied(hop.session, hop.layers), now)]
+
     def _expect(self, told: Transcribe, entry: NodeId) -> None:
         """Store the token ids of a session that is moving to this node, until its first step arrives."""
         expected = self._expected
@@ -474,11 +481,7 @@ class HopTable:
         if state.entry != step.plan.entry:
             return []
         freed += self._change_engine(state, step)
-        hop = state.hops.get(step.layers)
-        if hop is None:
-            hop = state.hops[step.layers] = HopSession(self.self_id, step, source, self._tickets)
-            hop.begun(state.begun.pop(step.layers, 0))
-            hop.transcript = state.transcript
+        hop = state.hops.get(step.layers) or self._add_hop(state, step, source)
         if step.attempt > hop.attempt:
             hop.restorable_tokens = self.copied(step.session, step.layers)
             state.queues = step.plan.queues
@@ -494,6 +497,17 @@ class HopTable:
         hop.row_bytes = held.row_bytes if held else 0
         hop.others = sum(other is not state and not other.abandoned(now) for other in self._sessions.values())
         return [*freed, *hop.step(step, source, now)]
+
+    def _add_hop(self, state: _SessionHops, step: Step, source: NodeId) -> HopSession:
+        hop = state.hops[step.layers] = HopSession(self.self_id, step, source, self._tickets)
+        hop.begun(state.begun.pop(step.layers, 0))
+        hop.transcript = state.transcript
+        # In a failover, the previous stage's step can overtake the entry node's token ids. Without those, the replicated
+        # KV cache of a chat's earlier turns would not be found.
+        held = self._held_for(step.plan.route[0])
+        if held and held.is_replicated and step.plan.answers and step.start >= WAIT_TOKENS:
+            hop.expects_transcript = not (state.transcript.end or self.copied(step.session, step.layers))
+        return hop
 
     def _retire_overlapped(self, state: _SessionHops, step: Step) -> None:
         """End the stages of earlier attempts whose layers overlap those of ``step`` in the same engine.

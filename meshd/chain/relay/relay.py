@@ -172,8 +172,8 @@ class Relay:
                 self._streams.send(entry, message, upstream)
             return
         served = self._served
-        self.hops.held = _held_by(served.engine) if served.engine else None
-        self.hops.spares = {generation: _held_by(engine) for generation, engine in served.spares.items()}
+        self.hops.held = _held_by(served, served.engine) if served.engine else None
+        self.hops.spares = {generation: _held_by(served, engine) for generation, engine in served.spares.items()}
         self.hops.is_restarting = not served.engine and bool(served.stage.reason or served.stage.loading)
         self.hops.computing = len(self._stops)
         if isinstance(message, Ask):
@@ -341,11 +341,18 @@ class Relay:
             self._carry([Send(entry, Progress(job.session, job.attempt, 0, job.layers, Phase.COMPUTING, 0))])
 
 
-def _held_by(engine: Engine) -> HeldLayers:
+def _held_by(served: ServedModel, engine: Engine) -> HeldLayers:
     info = engine.info
     row_bytes = 4 * info.spec.hidden_size  # A float32 value takes four bytes.
     return HeldLayers(
-        info.spec.digest, info.layers, info.generation, info.deterministic, info.kv_tokens, row_bytes, info.needed
+        info.spec.digest,
+        info.layers,
+        info.generation,
+        info.deterministic,
+        info.kv_tokens,
+        row_bytes,
+        info.needed,
+        is_replicated=bool(served.layout_of(engine)),
     )
 
 

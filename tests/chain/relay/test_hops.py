@@ -7,9 +7,9 @@ from itertools import pairwise
 
 import pytest
 
-from meshd.chain.effects import Compute, Forget, ReadLog, Send, SwapOut, Vacate
+from meshd.chain.effects import Compute, Forget, ReadLog, Send, SwapOut, TakeOver, Vacate
 from meshd.chain.effects import HopEffect as Effect
-from meshd.chain.messages import Ask, End, Fill, LossReason, Lost, Need, Open, Phase, Progress, Reply, Step
+from meshd.chain.messages import Ask, End, Fill, LossReason, Lost, Need, Open, Phase, Progress, Reply, Step, Transcribe
 from meshd.chain.relay.hop import FILL_ROWS, NEED_BYTES, NEED_RETRY_S
 from meshd.chain.relay.hops import (
     ABANDONED_AFTER_S,
@@ -24,6 +24,7 @@ from meshd.chain.relay.hops import (
 )
 from meshd.chain.steps import pack_ids
 from meshd.chain.streams import OUTBOX_CAPACITY
+from meshd.chain.transcript import Transcript
 from meshd.inference.engine import Choice, Ran, Sampling
 from meshd.vocabulary import FIRST_SPARE_GENERATION, Hop, LayerRange, SessionId
 from tests.chain.relay.hop_table import compute, hops, sent
@@ -418,6 +419,26 @@ def test_a_refusal_passes_while_lent_memory_is_on_its_way(kv_tokens: int, is_com
     ((_, lost),) = sent(effects)
     assert isinstance(lost, Lost)
     assert (lost.why, lost.passing) == (LossReason.FULL, is_coming)
+
+
+def table_with_an_early_step() -> HopTable:
+    """A chat's next turn has failed over to this table, which has its earlier turns but not yet its token ids."""
+    table = HopTable(B)
+    table.held = HeldLayers("d", MIDDLE, 7, is_replicated=True)
+    table.copied = lambda session, layers: table.hop(session, layers).transcript.end
+    assert table.receive(changed(STEP, start=1000, prompt_len=1003, answers=((900, 990),)), A, 0.0) == []
+    return table
+
+
+def test_a_step_that_overtakes_the_token_ids_still_restores_the_earlier_turns() -> None:
+    ids = Transcribe(SESSION, 1, Transcript(prompt_len=1003, ids=bytes(4 * 1003)))
+    (job,) = table_with_an_early_step().receive(ids, ENTRY, 0.2)
+    assert isinstance(job, TakeOver)
+
+
+def test_a_hop_recomputes_if_the_token_ids_never_arrive() -> None:
+    ((to, need),) = sent(table_with_an_early_step().tick(NEED_RETRY_S))
+    assert (to, type(need), need.have, need.upto) == (A, Need, 0, 1000)
 
 
 def test_an_engine_that_fails_loses_the_hop() -> None:
