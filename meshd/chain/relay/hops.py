@@ -5,7 +5,7 @@ on the entry node's `End`, after 60 s of silence, or 30 s after its entry node f
 so a late message cannot revive a session. This module is pure, and times are monotonic seconds.
 
 A session is *abandoned* if its entry node failed or was silent for `ABANDONED_AFTER_S`; a live one sends a step or an `Ask` more
-often. Abandoned sessions are evicted on demand:
+often, except to a route that it prepares for a migration. Abandoned sessions are evicted on demand:
 
 1. A new request, which may be a retry, ends the sessions of failed entry nodes, and the engine caches their prompts.
    Sessions whose transcript includes generated tokens are kept for a resume.
@@ -128,7 +128,19 @@ class _SwapState(Enum):
 class _SessionHops:
     """The state of one session on this node, including its stages (keyed by layer range) and its expiry time."""
 
-    __slots__ = ("begun", "entry", "forget_at", "heard_at", "hops", "orphaned", "queues", "rank", "swap", "transcript")
+    __slots__ = (
+        "begun",
+        "entry",
+        "forget_at",
+        "heard_at",
+        "hops",
+        "orphaned",
+        "prepares_until",
+        "queues",
+        "rank",
+        "swap",
+        "transcript",
+    )
 
     def __init__(self, entry: NodeId, rank: int, now: float) -> None:
         self.entry = entry
@@ -136,6 +148,7 @@ class _SessionHops:
         self.queues = False
         self.swap = _SwapState.NOT_STARTED
         self.hear(now)
+        self.prepares_until = -math.inf  # A route that is prepared for a migration gets no messages until this time.
         self.transcript = Transcript()
         self.hops: dict[LayerRange, HopSession] = {}
         # This maps each layer range to the length of its cached prefix, until the range's first step arrives.
@@ -146,7 +159,7 @@ class _SessionHops:
         self.heard_at, self.forget_at, self.orphaned = now, now + SESSION_IDLE_TIMEOUT_S, False
 
     def abandoned(self, now: float) -> bool:
-        return self.orphaned or now >= self.heard_at + ABANDONED_AFTER_S
+        return self.orphaned or now >= max(self.heard_at + ABANDONED_AFTER_S, self.prepares_until)
 
     @property
     def computing(self) -> bool:
@@ -480,6 +493,7 @@ class HopTable:
             state.transcript.extend(self._expected.pop((step.session, state.entry), Transcript()))
         if state.entry != step.plan.entry:
             return []
+        state.prepares_until = -math.inf if step.n else now + step.remaining_ms / 1000.0
         freed += self._change_engine(state, step)
         hop = state.hops.get(step.layers) or self._add_hop(state, step, source)
         if step.attempt > hop.attempt:

@@ -580,6 +580,14 @@ def test_memory_of_abandoned_sessions_goes_to_a_run_that_was_refused() -> None:
     assert lost.why is LossReason.FULL
 
 
+@pytest.mark.parametrize(("now", "is_evicted"), [(2.0, False), (5.0, True)])
+def test_a_session_is_not_abandoned_while_its_migration_is_prepared(now: float, is_evicted: bool) -> None:
+    table = hops()
+    table.receive(changed(STEP, start=3, n=0, emit=0, rows=b"", remaining_ms=5000), A, 0.0)
+    job = compute(table.receive(changed(STEP, session=other("c"), entry=C), A, now))
+    assert (Forget(SESSION) in table.settle(job, RunFailed(LossReason.FULL), now)) == is_evicted
+
+
 def test_a_session_that_ran_on_after_its_swap_is_swapped_out_again() -> None:
     table, full, ran = hops(), RunFailed(LossReason.FULL), Ran(rows=b"y" * 48)
     table.is_swappable = lambda _hop: True
