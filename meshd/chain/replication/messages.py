@@ -47,10 +47,11 @@ class Ack(Packed, frozen=True):
     """A standby's confirmation that it has stored the KV cache of the first ``have`` tokens.
 
     In a stream's first acknowledgement, ``lacking`` lists the prompt cache breakpoints for which the standby still
-    needs a snapshot of the model's recurrent state.
+    needs a snapshot of the model's recurrent state. A standby that ``is_low_on_memory`` asks for small chunks.
     """
 
     KIND = "copy.ack"
 
     have: Position
     lacking: Marks = ()
+    is_low_on_memory: bool = False

@@ -23,7 +23,7 @@ from msgspec import structs
 
 from meshd.chain.relay.hop import HopSession
 from meshd.chain.relay.hops import HopTable
-from meshd.chain.replication.channel import PeerChannel, RateLimit, receive_ack
+from meshd.chain.replication.channel import PREFILL_PIECE_BYTES, PeerChannel, RateLimit, is_low_on_memory, receive_ack
 from meshd.chain.replication.messages import CopyOffer, Fragment
 from meshd.chain.replication.placement import standbys
 from meshd.chain.replication.settings import CopySettings
@@ -55,9 +55,8 @@ PIECE_BYTES: Final = (128 << 10, 4 * MB)
 # A chunk of KV cache is sized to take this long to transmit, within the limits of `PIECE_BYTES`.
 _PIECE_TRANSFER_S: Final = 0.25
 # During prefill, the engine exports only between steps. To keep up, a chunk may then take as long to transmit as this
-# many steps, and may have the size below.
+# many steps.
 _PREFILL_PIECE_STEPS: Final = 2
-_PREFILL_PIECE_BYTES: Final = 16 * MB
 # Exported chunks of KV cache are limited to this size unless replication is far behind. An export blocks the engine,
 # and large buffers need fresh allocations at every step of the transfer.
 _SMALL_PIECE_BYTES: Final = 384 << 10
@@ -96,6 +95,12 @@ class _StandbyStream:
     snapshot_at: int = 0
     row_bytes: int = 0
     lacking: Marks = ()  # The standby still needs snapshots of the recurrent state at these prompt cache breakpoints.
+    is_low_on_memory: bool = False  # The standby has reported this in its latest acknowledgement.
+
+    @property
+    def prefill_piece_bytes(self) -> int:
+        """The largest piece that both nodes have the memory for during prefill."""
+        return PIECE_BYTES[1] if self.is_low_on_memory or is_low_on_memory() else PREFILL_PIECE_BYTES
 
 
 @dataclass(slots=True)
@@ -577,7 +582,7 @@ class CopySender:
                 )
             source = hop.session, hop.layers, standby.layers
             ask = ExportSnapshot(*source, position, standby.layers.start, SNAPSHOT_PIECE_BYTES)
-            rows = Export(*source, feed.have, min(position, hop.transcript.prompt_len), _PREFILL_PIECE_BYTES)
+            rows = Export(*source, feed.have, min(position, hop.transcript.prompt_len), feed.prefill_piece_bytes)
             position, made = await export_in_prefill(engine, ask, rows, put)
             if made is not None:
                 await self._send_rows(one, standby, feed, made)
@@ -632,13 +637,14 @@ class CopySender:
             ack = await receive_ack(feed.stream)
             feed.have = ack.have
             feed.lacking = ack.lacking
+            feed.is_low_on_memory = ack.is_low_on_memory
             return
         channel = self._channels[standby.node_id]
         async with channel.turn:
             size = _piece_bytes(feed, self.limit, PIECE_BYTES[1])
             # An engine that runs from disk also exports during its steps, so it needs no larger chunks to keep up.
             if one.unread_rows and not engine.info.from_disk:
-                most = _PREFILL_PIECE_BYTES
+                most = feed.prefill_piece_bytes
                 # A chunk in transit is in memory several times, and nodes with spares are short of memory.
                 if standby.from_disk:
                     most = min(most, one.step_rows * feed.row_bytes + PIECE_BYTES[1])
@@ -674,6 +680,7 @@ class CopySender:
             return Fragment(rest, tokens, snapshot_at)
 
         ack = await self._channels[standby.node_id].send(feed.stream, piece, finish)
+        feed.is_low_on_memory = ack.is_low_on_memory
         if ack.have != end:
             raise BadFrame("the standby acknowledged another position")
 

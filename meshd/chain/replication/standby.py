@@ -11,6 +11,7 @@ from typing import Final
 import trio
 
 from meshd.chain.replication.catalog import Catalog, CopyRecord, matches
+from meshd.chain.replication.channel import is_low_on_memory
 from meshd.chain.replication.messages import Ack, CopyOffer, Fragment
 from meshd.chain.replication.settings import CopySettings
 from meshd.chain.steps import WINDOW_ROWS
@@ -51,7 +52,8 @@ class Standby:
         try:
             async with self.writing(engine, peer, arith, offer) as holding:
                 have = holding.parts[offer.layers]
-                ack: Ack | None = Ack(have, await _set_breakpoints(engine, offer, holding.transcript))
+                lacking = await _set_breakpoints(engine, offer, holding.transcript)
+                ack: Ack | None = Ack(have, lacking, is_low_on_memory())
                 while ack is not None:
                     ack = await self._take_fragment(engine, offer, holding, stream, ack)
         finally:
@@ -87,7 +89,7 @@ class Standby:
             holding.parts[offer.layers] = have
             holding.transcript.extend(fragment.tokens)
             self._reclaim(max(have, holding.transcript.end))
-        return Ack(have)
+        return Ack(have, is_low_on_memory=is_low_on_memory())
 
     async def store(self, engine: Engine, piece: StorePiece) -> int:
         """Store a chunk of KV cache in the engine, and update the counter of received bytes or of rejected chunks."""

@@ -9,6 +9,7 @@ import pytest
 import trio
 import trio.testing
 
+from meshd.chain.replication import sender
 from meshd.chain.replication.catalog import CopyRecord
 from meshd.chain.replication.messages import Fragment
 from meshd.chain.steps import pack_ids, tenant_key
@@ -271,6 +272,20 @@ async def test_a_slow_crowd_is_copied_in_few_pieces(monkeypatch):
             for first in range(4):
                 crowd.start_soon(room.ask, ENTRY, over(2, prompt=(first, 1, 2), max_tokens=64))
     assert 4 * 3 <= len(exports) <= 4 * 6
+
+
+@pytest.mark.parametrize("low_side", [None, "sender", "standby"])
+@virtual
+async def test_a_prefill_is_replicated_in_small_pieces_while_memory_is_low(monkeypatch, low_side):
+    limits = []
+    piece_bytes = sender._piece_bytes
+    monkeypatch.setattr(sender, "_piece_bytes", lambda *given: limits.append(given[2]) or piece_bytes(*given))
+    if low_side:
+        monkeypatch.setattr(f"meshd.chain.replication.{low_side}.is_low_on_memory", lambda: True)
+    async with room_of(WHOLE) as room:
+        await room.add(2, WHOLE, step_ms=100.0)
+        await room.ask(ENTRY, over(2, prompt=tuple(range(250)) * 8, max_tokens=2))
+    assert max(limits) == (4 << 20 if low_side else 16 << 20)
 
 
 @virtual
