@@ -756,8 +756,10 @@ class HopSession:
     def _pass_on(self, item: _Queued, ran: Ran, now: float) -> list[Effect]:
         """Send the result to the next hop, or to the entry node if this is the exit stage."""
         step = item.step
-        news = self.standbys[:MAX_STANDBYS] if self.standbys != self._announced else ()
-        standbys, self._announced = tuple((hop.node_id, hop.layers) for hop in news), self.standbys
+        news = self.standbys if self.standbys != self._announced else ()
+        # Spares are left out, or the entry node would expect the state in memory once their nodes load these layers.
+        standbys = tuple((hop.node_id, hop.layers) for hop in news if not hop.from_disk)[:MAX_STANDBYS]
+        self._announced = self.standbys
         hold_ms = (now - item.arrived) * 1000.0
         trace = Trace(
             ran.compute_ms, hold_ms, self._filled, self.windows, self._copied, standbys, self.others, self.replicated

@@ -421,6 +421,14 @@ def test_a_refusal_passes_while_lent_memory_is_on_its_way(kv_tokens: int, is_com
     assert (lost.why, lost.passing) == (LossReason.FULL, is_coming)
 
 
+def test_only_standbys_in_memory_are_reported() -> None:
+    table = hops()
+    job = compute(table.receive(STEP, A, 0.0))
+    table.hop(SESSION, MIDDLE).standbys = Hop(A, LayerRange(4, 6), FIRST_SPARE_GENERATION), Hop(C, LayerRange(6, 8), 1)
+    ((_, onward),) = sent(table.settle(job, Ran(rows=b"y" * 48), 0.0))
+    assert onward.trail[0].standbys == ((C, LayerRange(6, 8)),)
+
+
 def table_with_an_early_step() -> HopTable:
     """A chat's next turn has failed over to this table, which has its earlier turns but not yet its token ids."""
     table = HopTable(B)
