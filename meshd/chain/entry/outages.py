@@ -2,8 +2,9 @@
 
 Failover does not wait to learn whether a silent node has failed. So the session remembers that node and the *home
 route*, which holds the request's KV state. When the node responds again, the request returns to that route, unless a
-replica has taken over. With no other route, the request waits for the node until its reconnect deadline. This module is
-pure, and times are monotonic seconds.
+replica has taken over. If a spare has got far ahead meanwhile, the request migrates with its KV cache instead. With no
+other route, the request waits for the node until its reconnect deadline. This module is pure, and times are monotonic
+seconds.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from meshd.chain.prefix_cache.thresholds import WAIT_TOKENS
 from meshd.chain.recovery import Replicas, Rerouted, Stamp, Swap
 from meshd.reconnect import RECONNECT_DELAY_S, ReconnectDeadline
 from meshd.vocabulary import LayerRange, NodeId, Route
@@ -40,6 +42,8 @@ class OutageTracker:
         # This is the route that holds the request's KV cache, with the node replacements that have not been reported to
         # the client yet.
         self._home: Rerouted | None = Rerouted(route, ())
+        self._home_position = 0  # That route has computed this many tokens, and the request as a whole `_position`.
+        self._position = 0
         # This is True if, since it last made progress, the request has switched back to the route that holds its KV
         # cache.
         self._went_home = False
@@ -85,17 +89,19 @@ class OutageTracker:
         """Extend the wait by the time for which this process was suspended."""
         self._reconnect.extend(paused_s)
 
-    def record_success(self, route: Route, swaps: tuple[Swap, ...], *, with_token: bool) -> None:
-        """Record that ``route`` has made progress, and remember it as the route that holds the KV cache.
+    def record_success(self, route: Route, swaps: tuple[Swap, ...], position: int, *, with_token: bool) -> None:
+        """Record that ``route`` has reached ``position``, and remember it as the route that holds the KV cache.
 
         A route that only runs layers from disk until an unreachable node returns is not remembered.
         """
         self._went_home = False
+        self._position = position
         self._reconnect.reset()
         if self._outages:
             self._outages = {node: each for node, each in self._outages.items() if node not in _nodes(route)}
         if not self._stands_in(route, swaps):
             self._home = Rerouted(route, () if with_token else swaps)
+            self._home_position = position
         elif self._home and with_token and swaps:
             back = tuple(Swap(swap.layers, swap.to, swap.source, "memory", exact=True) for swap in swaps)
             self._home = Rerouted(self._home.route, back)
@@ -126,7 +132,8 @@ class OutageTracker:
         A working route is abandoned at most once without progress, so that a flapping node cannot stall the request.
         """
         is_whole_again = not self.home.isdisjoint(back) and self.home.isdisjoint(self._outages)
-        if not is_whole_again or (has_route and self._went_home):
+        is_far_behind = self._position - self._home_position > WAIT_TOKENS
+        if not is_whole_again or (has_route and (self._went_home or is_far_behind)):
             return None
         self._went_home = True
         return self._home

@@ -144,21 +144,21 @@ class Rerouter:
         self.stuck = None
         self.resend_at = math.inf
 
-    def record_chunk(self, attempt: Attempt, now: float) -> None:
+    def record_chunk(self, attempt: Attempt, position: int, now: float) -> None:
         """Record that a prefill chunk has completed, and reset the nodes' failure counts.
 
         Without the reset, a long prefill could run out of replicas although each had dropped out only once.
         """
         self._replacements.record_success(attempt.nodes)
         self._reloads.record_success(now)
-        self.hiccups.record_success(attempt.route, attempt.swaps, with_token=False)
+        self.hiccups.record_success(attempt.route, attempt.swaps, position, with_token=False)
 
-    def record_token(self, winner: Attempt, now: float) -> None:
+    def record_token(self, winner: Attempt, position: int, now: float) -> None:
         """Record that an attempt has delivered a token, and penalise the slow or unresponsive nodes that it replaced."""
         for swap in winner.swaps:
             if swap.reason == "slow" or (swap.reason == "silent" and swap.source in self.hiccups.unheard):
                 self._replicas.penalise(swap.source, reporter=self._self, now=now)
-        self.hiccups.record_success(winner.route, winner.swaps, with_token=True)
+        self.hiccups.record_success(winner.route, winner.swaps, position, with_token=True)
         self._replacements.record_success(winner.nodes)
         self._reloads.record_success(now)
         self.stuck = None

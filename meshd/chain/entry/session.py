@@ -395,7 +395,7 @@ class Session:
         self._window.confirm(confirmed, attempt)
         self._clock.reset_stall_timer(now)
         if attempt is self._current and not (attempt.dead or reply.choices):
-            self._rerouter.record_chunk(attempt, now)
+            self._rerouter.record_chunk(attempt, confirmed, now)
         self._progress(now)
 
     def _fill(self, need: Need, source: NodeId) -> list[Effect]:
@@ -484,7 +484,7 @@ class Session:
             self._steps.guided = {winner.route[-1]: max(0, reply.end - len(reply.guess) - self._steps.prompt_len)}
         recoveries = [recovery_of(swap, winner, self._clock.failover_stall_ms(now)) for swap in winner.swaps]
         self.recoveries += recoveries
-        self._rerouter.record_token(winner, now)
+        self._rerouter.record_token(winner, self._window.acked, now)
         losers = self._attempts.nodes - winner.nodes - self._rerouter.hiccups.home - self._handover.nodes
         ends = self._contacts.end(sorted(losers), self._attempts.number)
         self._attempts.keep_only(winner, now, position=len(self.ids) - 1)
@@ -557,7 +557,7 @@ class Session:
         start, lacking = self._caches.reuse(lookup, self._window.most_ahead)
         self._window.skip_to(start)
         swaps = (*self._current.swaps, *lookup.inexact)
-        self._rerouter.hiccups.record_success(self.route, swaps, with_token=False)
+        self._rerouter.hiccups.record_success(self.route, swaps, start, with_token=False)
         return self._begin(self.route, swaps, now, replayed=lacking)
 
     # --- steps --------------------------------------------------------------------------------------------------------
