@@ -11,6 +11,7 @@ from functools import partial
 import httpx
 
 from meshd.cli.local_room import LocalRoom
+from meshd.models.storage.store import ModelStore
 from tests.household import apps, checks
 from tests.household.home import OVERHEAD_MB, Home, running
 from tests.household.invariants import Violation, judge_log, judge_recovery, judge_response
@@ -89,8 +90,12 @@ class Runner:
         home.released = home.devices[len(codes) - has_neighbour :]
         self._ours = home.devices[: len(codes) - has_neighbour]
         self._oom_kills = dict.fromkeys(home.devices, 0)
-        for device in home.devices[:1] if "weights from peers" in history.settings else home.devices:
+        from_peers = "weights from peers" in history.settings
+        for device in home.devices[:2] if from_peers else home.devices:
             shutil.copytree(self._store, device.disk / "models", copy_function=copy_uncached)
+        # The second device keeps the side models. They first load during a step, which could lose their only copy.
+        if from_peers:
+            ModelStore(home.devices[1].disk / "models").remove(CHAT)
 
     def _start(self):
         """Start the lone node and the room, and return each device's footprint before it had a model."""
