@@ -94,8 +94,8 @@ def _widest(
 ) -> tuple[int, frozenset[NodeId]]:
     loaded = [(member, layers) for member, layers in _loaded(directory, digest) if member.node_id != without]
     holders = [(tokens_at(member, layers), member.node_id, layers) for member, layers in loaded]
-    # Layers that no node has in memory can be run from disk by another node (a spare). While it serves, its context length
-    # is that of the node's own layers.
+    # Layers that no node has in memory can be run from disk by another node (a spare). Its context length is at most that
+    # of the node's own layers.
     needed = [
         (spare, part)
         for gap in coverage.missing((layers for _, layers in loaded), LayerRange(0, max(num_layers, 1)))
@@ -103,10 +103,9 @@ def _widest(
         if spare.node_id != without and spare.advert.offer.layers and (part := spare.advert.offer.layers.within(gap))
     ]
     for spare, part in needed:
-        tokens = spare.advert.offer.kv_tokens
-        if without is not None:
-            woken = {each.advert.offer.generation for each, _ in needed if each.node_id == spare.node_id}
-            tokens = _tokens_once_awake(directory.members[spare.node_id].advert.offer, woken)
+        offer = directory.members[spare.node_id].advert.offer
+        woken = {each.advert.offer.generation for each, _ in needed if each.node_id == spare.node_id}
+        tokens = _tokens_now(offer, woken) if without is None else _tokens_once_awake(offer, woken)
         holders.append((tokens, spare.node_id, part))
     missing, nodes = set(range(num_layers)), set()
     for tokens, node, layers in sorted(holders, reverse=True):
@@ -116,6 +115,12 @@ def _widest(
         if not missing:
             return tokens, frozenset(nodes)
     return 0, frozenset()
+
+
+def _tokens_now(offer: Offer, serving: Collection[int]) -> int:
+    """Return the longest session that a node and its spares with the generations in ``serving`` accept."""
+    limits = (spare.kv_tokens for spare in offer.spares if spare.generation in serving)
+    return min([offer.kv_tokens, *filter(None, limits)])
 
 
 def _tokens_once_awake(offer: Offer, woken: Collection[int]) -> int:

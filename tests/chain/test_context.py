@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from meshd.chain.context import AnnouncedContext
 from meshd.directory import Directory, Member
-from meshd.vocabulary import LayerRange, Offer, Spare
+from meshd.vocabulary import FIRST_SPARE_GENERATION, LayerRange, Offer, Spare
 from tests.planning.specs import advert, node, spec
 
 
@@ -29,3 +29,14 @@ def test_another_model_shortens_the_context_at_once_but_not_by_what_a_spare_has_
 def test_the_context_is_held_only_as_far_as_it_can_return():
     borrowed = room(1000, lasting=2048), room(869, lasting=1800), room(1800, lasting=1800)
     assert lengths(room(2048, lasting=2048), *borrowed) == [2048, 2048, 1800, 1800]
+
+
+def test_a_request_that_is_too_long_for_a_sleeping_spare_learns_the_reason():
+    own = advert(1, 1000, (20, 30))
+    offer = replace(
+        own.offer, kv_tokens=1000, spares=(Spare(LayerRange(0, 20), FIRST_SPARE_GENERATION, kv_tokens=400),)
+    )
+    survivor = Directory(node(1)).replace([Member(replace(own, offers=(offer,)), admitted=True)])
+    announced = AnnouncedContext(lambda: 0)
+    assert announced.shortage(survivor, spec(), 400, 0.0) is None
+    assert "hold only 400 tokens" in announced.shortage(survivor, spec(), 401, 0.0).why
