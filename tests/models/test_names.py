@@ -118,6 +118,12 @@ def test_a_typing_error_is_told_when_a_model_is_pulled(store: ModelStore) -> Non
             pull(given, store)
 
 
+def test_a_name_is_not_suggested_as_its_own_correction() -> None:
+    with pytest.raises(UsageError, match="cannot be pulled") as refusal:
+        recognise("second", known=["second"])
+    assert "did you mean" not in refusal.value.message
+
+
 def test_names_in_any_script_stay_apart(tmp_path: Path, store: ModelStore) -> None:
     typed = ["诗人-Q4_K_M", "律师-Q4_K_M", "поэт", "modèle", "modéle"]
     pulled = [

@@ -50,5 +50,5 @@ def nearest_name(text: str, names: Iterable[str]) -> str:
 
     The similarity threshold is stricter than for settings, because unrelated model names often share a size and suffix.
     """
-    spelled = {name.lower(): name for name in names}
+    spelled = {name.lower(): name for name in names if name != text}
     return user_text.did_you_mean(text, spelled, show=spelled.__getitem__, likeness=0.7)
