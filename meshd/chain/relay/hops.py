@@ -135,6 +135,7 @@ class _SessionHops:
         "heard_at",
         "hops",
         "orphaned",
+        "paused",
         "prepares_until",
         "queues",
         "rank",
@@ -147,6 +148,7 @@ class _SessionHops:
         self.rank = rank
         self.queues = False
         self.swap = _SwapState.NOT_STARTED
+        self.paused: list[Compute] = []  # These forward passes wait for the end of the running swap.
         self.hear(now)
         self.prepares_until = -math.inf  # A route that is prepared for a migration gets no messages until this time.
         self.transcript = Transcript()
@@ -292,10 +294,10 @@ class HopTable:
                 hop = state.hops.get(message.origin) if state and message.origin else None
                 effects = hop.need(message, source) if hop else []
             case Void() if state is not None and source == state.entry:
-                # Cancel a running forward pass only if no pass is waiting in the memory queue, because the engine
-                # cannot cancel a pass that waits there.
+                # Cancel a running forward pass only if none is queued for memory or paused, because the engine cannot
+                # cancel a pass that it has not received.
                 for hop in state.hops.values():
-                    effects += hop.void(message, now, abort=not self._queue)
+                    effects += hop.void(message, now, abort=not (self._queue or state.paused))
             case Transcribe() if state is not None and source == state.entry:
                 effects = self._transcribe(state, message, now)
             case Transcribe() if state is None:
@@ -306,7 +308,7 @@ class HopTable:
             case End() if state is None or source == state.entry:
                 self._expected.pop((message.session, source), None)
                 effects = [*self._end(message), *self._queue.try_next()]
-        return self._in_order(effects, now) if self._queue else effects
+        return self._pause_for_swaps(self._in_order(effects, now)) if self._queue else effects
 
     def settle(self, job: Begin | Compute | ReadLog | TakeOver, outcome: Outcome, now: float) -> list[Effect]:
         """Pass the outcome of an engine call to the stage that made it, and return the resulting effects."""
@@ -315,7 +317,8 @@ class HopTable:
             hop = self.hop(job.session, job.layers)
             return hop.guessed(job.ticket, outcome) if hop and isinstance(outcome, Ran) else []
         if not isinstance(job, Job) or job is not self._queue.trying:
-            return self._settle(job, outcome, now)
+            effects = self._settle(job, outcome, now)
+            return self._pause_for_swaps(effects) if self._queue else effects
         self._queue.tried(job)
         effects = self._settle(job, outcome, now)
         self._expire_swaps()
@@ -383,9 +386,11 @@ class HopTable:
 
     def swapped_out(self, session: SessionId) -> list[Effect]:
         """Note that a `SwapOut` has ended, successfully or not, and retry the run that waits to preempt the session."""
+        resumed: list[Compute] = []
         if (state := self._sessions.get(session)) and state.swap is _SwapState.RUNNING:
             state.swap = _SwapState.DONE
-        return [*self._queue.try_next()]
+            resumed, state.paused = state.paused, []
+        return [*self._queue.try_next(), *resumed]
 
     def tick(self, now: float) -> list[Effect]:
         """Expire idle sessions, resend unanswered `Need` requests, and retry the first computation waiting for memory."""
@@ -652,12 +657,27 @@ class HopTable:
         return state.swap is not _SwapState.DONE and any(map(self.is_swappable, state.hops.values()))
 
     def _swap_out(self, session: SessionId) -> list[Effect]:
-        """Start to swap a session out, unless that has begun. It keeps running until it is preempted."""
+        """Start to swap a session out, unless that has begun."""
         state = self._sessions[session]
         if state.swap is _SwapState.RUNNING:
             return []
         state.swap = _SwapState.RUNNING
         return [SwapOut(session)]
+
+    def _pause_for_swaps(self, effects: list[Effect]) -> list[Effect]:
+        """Return ``effects`` without the forward passes of sessions that are being swapped out.
+
+        A prefill would otherwise outrun its swap, and lose all that it had computed meanwhile.
+        """
+        allowed: list[Effect] = []
+        for effect in effects:
+            if isinstance(effect, Compute) and not effect.run.is_draft_only and effect is not self._queue.trying:
+                state = self._sessions[effect.session]
+                if state.swap is _SwapState.RUNNING:
+                    state.paused.append(effect)
+                    continue
+            allowed.append(effect)
+        return allowed
 
     def _expire_swaps(self) -> None:
         """Forget the finished swaps that no preemption has followed, because their sessions outgrow what was saved."""
@@ -746,9 +766,11 @@ class HopTable:
         return effects
 
     def _stop_waiting(self, session: SessionId) -> None:
-        """Remove from the memory queue the computations of this session's stages that have ended."""
+        """Drop the queued and paused computations of this session's stages that have ended."""
         state = self._sessions.get(session)
         self._queue.drop(session, but=state.hops if state else ())
+        if state is not None:
+            state.paused = [run for run in state.paused if run.layers in state.hops]
 
     # --- the end of a session -----------------------------------------------------------------------------------------
 
@@ -784,7 +806,7 @@ class HopTable:
             layers = self.held.layers if self.held else LayerRange(0, 1)
             yield Send(source, Progress(ask.session, ask.attempt, ask.seq, layers, Phase.UNSEEN, 0))
             return
-        waiting = {run.layers for run in self._queue if run.session == ask.session}
+        waiting = {run.layers for run in (*self._queue, *state.paused) if run.session == ask.session}
         others = (other for other in self._sessions.values() if other is not state)
         backlog = sum(hop.prefill_rows for other in others for hop in other.hops.values())
         for hop in state.hops.values():

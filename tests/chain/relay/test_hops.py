@@ -613,6 +613,27 @@ def test_a_session_that_ran_on_after_its_swap_is_swapped_out_again() -> None:
     assert Forget(SESSION) in table.settle(second, full, 0.0)
 
 
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_prefill_pauses_while_it_is_swapped_out(has_ended: bool) -> None:
+    table = hops()
+    table.is_swappable = lambda _hop: True
+    victim, ran = changed(STEP, rank=9), Ran(rows=b"y" * 48)
+    table.settle(compute(table.receive(victim, A, 0.0)), ran, 0.0)
+    running = compute(table.receive(changed(victim, seq=victim.seq + 1, start=3), A, 0.0))
+    table.receive(changed(victim, seq=victim.seq + 2, start=6), A, 0.0)
+    older = compute(table.receive(changed(STEP, session=other("c"), rank=1), A, 0.0))
+    assert table.settle(older, RunFailed(LossReason.FULL), 0.0) == [SwapOut(SESSION)]
+
+    assert not any(isinstance(effect, Compute) for effect in table.settle(running, ran, 0.0))
+    ((_, progress),) = sent(table.receive(Ask(SESSION, victim.attempt, victim.seq + 2), ENTRY, 0.0))
+    assert progress.phase is Phase.QUEUED
+    if has_ended:
+        table.retire(SESSION, victim.layers)
+    retried, *resumed = table.swapped_out(SESSION)
+    assert retried == older
+    assert [job.run.start for job in resumed] == ([] if has_ended else [6])
+
+
 def test_steps_of_abandoned_sessions_do_not_hold_up_a_request_that_begins() -> None:
     table = HopTable(B, max_computing=1)
     table.held = HeldLayers("d", LayerRange(2, 10), 7)
