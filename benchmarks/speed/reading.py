@@ -1,7 +1,7 @@
 """Long prompts: what further devices add to a prefill, and what five questions about one document cost. Needs root.
 
 Each node is a cgroup with 0.4 of a core, as in ``replicas``. A room is ``one`` node, or four: ``whole`` on each, ``divided``
-in quarters, or two replicas of its ``halves``. The first round is a fresh room's first request.
+in quarters, or two replicas of its ``halves``. Every node's KV cache is full.
 
 * ``speedups``: one node's time to the first token over the room's.
 * ``five_over_one``: the processor time of five questions at once, with 16 tokens of answer each, over that of one.
@@ -13,7 +13,6 @@ in quarters, or two replicas of its ``halves``. The first round is a fresh room'
 import http.client
 import json
 import os
-import random
 import statistics
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -21,6 +20,7 @@ from contextlib import closing
 from itertools import pairwise
 
 from benchmarks import Recorder
+from benchmarks.rigs.cache_filler import document
 from benchmarks.rigs.device_room import processor_ms
 from benchmarks.rigs.gguf_file import pulled
 from benchmarks.speed.replicas import READY_S, limited_room
@@ -36,9 +36,6 @@ NODES = 4
 PARTS = {"whole": 1, "halves": 2, "divided": 4}
 ANSWER_TOKENS = 16
 SETTLE_S = 2.0  # for copies to end
-WORDS = ("house", "water", "light", "road", "green", "stone", "night", "bread", "and", "the", "of", "with")
-
-_rng = random.Random(0)
 
 
 def run():
@@ -71,9 +68,9 @@ def _record_questions(recorder, room, /, **labels):
 
 
 def _round(room, tokens, questions, max_tokens):
-    """The figures of so many questions at once about a new document. Each of its words is a token."""
-    document = " ".join(_rng.choices(WORDS, k=tokens))
-    texts = [f"{document}\n\nWhat does this say about {topic}? Answer at length." for topic in TOPICS[:questions]]
+    """The figures of so many questions at once about a new document."""
+    text = document(tokens)
+    texts = [f"{text}\n\nWhat does this say about {topic}? Answer at length." for topic in TOPICS[:questions]]
     before_ms = processor_ms(room)
     began = time.perf_counter()
     with ThreadPoolExecutor(questions) as people:

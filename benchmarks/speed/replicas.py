@@ -1,11 +1,12 @@
 """What further devices add for a crowd: rooms of whole replicas against one node, with real weights. Needs root.
 
-Each node is a cgroup with 0.4 of a core, has one thread and does not guess. The first is also the entry, and the links have TLS.
+Each node is a cgroup with 0.4 of a core, has one thread and no draft model. Its KV cache is full (`cache_filler`).
+The first node is also the entry, and the links have TLS.
 Four clients for each node ask at once for 32 tokens, and the time runs until the last has them. The rooms take turns, and
 a ratio is the median of the rounds' ratios. ``daemon_ms`` and ``workers_ms`` are each node's processor time in a round.
 
 ``REPLICAS_MODELS`` (135M-Q8_0) names sizes of SmolLM2 or GGUF files. ``REPLICAS_NODES`` (2,4), ``REPLICAS_ROUNDS`` (5), and
-``REPLICAS_ANSWERS`` (1) that each client takes, one after the other.
+``REPLICAS_ANSWERS`` (1) that each client takes, one after the other. The manual's figures have three rounds and three answers.
 """
 
 import http.client
@@ -21,6 +22,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from benchmarks import Recorder
+from benchmarks.rigs.cache_filler import capacity_flag, fill_caches
 from benchmarks.rigs.device_room import DeviceRoom, processor_ms
 from benchmarks.rigs.gguf_file import pulled
 from benchmarks.speed.server import TOPICS, file_of
@@ -67,8 +69,10 @@ def room_of(model, nodes):
 
 @contextmanager
 def limited_room(model, ranges):
-    """A room with a slow device for each of the ``ranges``."""
-    with DeviceRoom(model, "--draft", "off", "--capacity-mb", "2000") as devices, devices.start(ranges).in_use():
+    """A room with a slow device for each of the ``ranges``, whose KV caches are full."""
+    flags = "--draft", "off", *capacity_flag(model, ranges)
+    with DeviceRoom(model, *flags) as devices, devices.start(ranges).in_use():
+        print("KV caches filled to", fill_caches([node.url for node in devices.room.nodes.values()]), flush=True)
         yield devices.room
 
 

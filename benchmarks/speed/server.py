@@ -3,9 +3,11 @@
 ``LLAMA_BIN`` is the folder of an unpacked archive of llama.cpp. It has the server, and meshd computes with its libraries. The
 programs take turns, and a ratio is the median of the rounds' ratios. A prompt's time ends with the first token.
 
-``speed`` also has Ollama, which needs ``micromamba``. By default it answers one request at a time, and the server four. It runs
-no Jinja, so it gets a template that makes the server's prompts. It reports no cached tokens, so each long prompt begins with
-another system message. ``SERVER_TOKENS`` (64,500,32) are the lengths of one stream, of the prompt, and of each client's answer.
+In ``speed``, meshd's KV cache is full (`cache_filler`), while its rivals start empty. That part ends with the latencies of
+twenty requests. It also has Ollama, which needs ``micromamba``. By default Ollama answers one request at a time, and the server
+four. It runs no Jinja, so it gets a template that makes the server's prompts. It reports no cached tokens, so each long prompt
+begins with another system message. ``SERVER_TOKENS`` (64,500,32) are the lengths of one stream, of the prompt, and of each
+client's answer.
 
 ``SERVER_MODELS`` (1.7B-Q4_K_M,360M-Q8_0,experts) names sizes of SmolLM2, GGUF files, or ``experts`` for a random model in
 Qwen3.6's shapes. meshd does not quantise SmolLM3, so that must be given as a file. ``SERVER_ROUNDS`` (5), ``SERVER_TURNS`` (10).
@@ -14,8 +16,8 @@ Qwen3.6's shapes. meshd does not quantise SmolLM3, so that must be given as a fi
 ``drafts`` pulls SmolLM2-135M, with which both programs then guess.
 
 The manual's figures for Granite Q8_0 and SmolLM2-1.7B Q4_K_M have three rounds, no draft model, and ``SERVER_TOKENS=32,200,16``,
-except for Granite on the EPYC. On the EPYC, SmolLM2's throughput against the server is the lower of two rounds. For long
-contexts, the faster of the server's two attention modes counts.
+except for Granite with AVX2. With AVX2, SmolLM2's throughput against the server is the lower of two rounds. On the two older
+CPUs, meshd's cache was not full. For long contexts, the faster of the server's two attention modes counts.
 """
 
 import itertools
@@ -31,12 +33,13 @@ from pathlib import Path
 
 import httpx
 
-from benchmarks import Recorder
+from benchmarks import Recorder, quantiles
 from benchmarks.rigs import llama_server, ollama_server
 from benchmarks.rigs.askers import Streamed
+from benchmarks.rigs.cache_filler import capacity_flag, document, fill_caches
 from benchmarks.rigs.gguf_file import FOLDER, pulled, quantised, smollm2
 from benchmarks.rigs.random_experts import random_experts
-from benchmarks.rigs.versions import CURRENT, node_of
+from benchmarks.rigs.versions import CURRENT, in_turns, node_of
 
 MODELS = os.environ.get("SERVER_MODELS", "1.7B-Q4_K_M,360M-Q8_0,experts").split(",")
 PARTS = os.environ.get("SERVER_PARTS", "speed,sampling,cold,start,drafts,turns,long").split(",")
@@ -45,6 +48,7 @@ ROUNDS = int(os.environ.get("SERVER_ROUNDS", "5"))
 TURNS = int(os.environ.get("SERVER_TURNS", "10"))
 STREAM_TOKENS, PROMPT_TOKENS, CLIENT_TOKENS = map(int, os.environ.get("SERVER_TOKENS", "64,500,32").split(","))
 CLIENTS = 8
+LATENCY_REQUESTS = 20
 DRAFT = "135M-Q4_K_M"  # as `meshd run` fetches it
 QUESTIONS = ("Why?", "What happened then?", "Who else was there?", "Go on.")
 TOPICS = ("a lighthouse", "a glacier", "bees", "a desert", "an old clock", "a river", "a violin", "a comet", "a bakery")
@@ -102,6 +106,13 @@ class Bench:
             yield partial(chat, url)
 
     @contextmanager
+    def full_node(self):
+        """A node whose KV cache is full."""
+        with node_of(CURRENT, self.file, *capacity_flag(self.model, [self.model.spec.whole])) as url:
+            self.row(what="share of the KV cache that is filled", shares=fill_caches([url]))
+            yield partial(chat, url)
+
+    @contextmanager
     def server(self, *flags):
         with llama_server.llama_server(self.file, *flags) as url:
             yield partial(chat, url)
@@ -118,7 +129,7 @@ class Bench:
     def with_ollama(self):
         """All three, each after a first answer."""
         with (
-            self.node() as ours,
+            self.full_node() as ours,
             llama_server.llama_server(self.file) as server,
             ollama_server.ollama_server(self.file, _go_template(server)) as ollama,
         ):
@@ -148,6 +159,20 @@ class Bench:
         with self.with_ollama() as rivals:
             for what, measure in SPEEDS.items():
                 self.compare(what, rivals, measure)
+            self.latencies(rivals)
+
+    def latencies(self, rivals):
+        """Record the distributions of one client's time to the first token, and of its inter-token latency."""
+        answers = {name: [] for name in rivals}
+        for number in range(LATENCY_REQUESTS):
+            question = f"{document(PROMPT_TOKENS)}\nIgnore these words. Write a long story about {TOPICS[0]}."
+            messages = [{"role": "system", "content": str(number)}, {"role": "user", "content": question}]
+            for name in in_turns(rivals, number):
+                answers[name].append(rivals[name](messages, CLIENT_TOKENS))
+        for name, found in answers.items():
+            first_ms = quantiles([answer.first_ms for answer in found])
+            gaps_ms = quantiles([gap for answer in found for gap in answer.gaps_ms])
+            self.row(what="latencies", program=name, first_ms=first_ms, gaps_ms=gaps_ms)
 
     def sampling(self):
         with self.both() as rivals:
