@@ -96,6 +96,24 @@ def test_a_failed_write_loses_its_record(file, monkeypatch):
     assert file.warning.endswith("Input/output error")
 
 
+def test_a_disk_that_was_full_is_used_as_soon_as_it_has_space(file, monkeypatch):
+    def fill_during_write(*_arguments, **_options):
+        fill_disks(full, free_mb=0)
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as full:
+        full.setattr(file, "_transfer", fill_during_write)
+        lost = spilled(SECRET, file)
+        file.flush(0, None)
+        assert lost.is_lost
+        del lost
+        with pytest.raises(SpillFailed, match="has only 0 MB free"):
+            spilled(SECRET, file)
+    record = spilled(SECRET, file)
+    file.flush(0, None)
+    assert list(read_all([record])) == [SECRET]
+
+
 def test_a_slow_disk_serves_records_from_memory_until_that_is_needed(file):
     with stalled(file):
         record = spilled(SECRET, file)

@@ -11,6 +11,7 @@ One thread calls the methods, and they raise SpillFailed. A sleeping worker uses
 from __future__ import annotations
 
 import contextlib
+import errno
 import heapq
 import logging
 import math
@@ -39,7 +40,8 @@ CARD_DAILY_BYTES: Final = 4 * 1024 * MB  # SD cards and eMMC wear out much soone
 # The file leaves this much of its disk free, or this fraction of a small disk.
 _KEPT_FREE_BYTES: Final = 1024 * MB
 _KEPT_FREE_FRACTION: Final = 0.05
-# After an I/O error, nothing is written for this long. A warning is shown for as long after its latest cause.
+# After an I/O error, nothing is written for this long, unless the disk was only full and has space again. A warning is
+# shown for as long after its latest cause.
 RETRY_S: Final = 60.0
 _READ_TIMEOUT_S: Final = 10.0  # A record that takes longer to read counts as lost.
 _PAGE_BYTES: Final = 64 << 10  # The file's space is allocated in pages of this size.
@@ -89,6 +91,7 @@ class SpillFile:
         self._wear = 0.0, clock()  # These are the bytes that count against the daily limit, and the time of that count.
         self._trouble = "", -math.inf  # These are the latest cause for a warning, and its time.
         self._broken_until = -math.inf
+        self._was_full = False  # The latest I/O error was a lack of space.
         self._writes = deque[_Write]()
         self._unwritten_bytes = 0
         self._seeking = threading.Lock()
@@ -124,13 +127,16 @@ class SpillFile:
 
     def check(self, size: int) -> None:
         """Raise SpillFailed unless the file can take ``size`` more bytes. Only SpillSpaceShort causes no warning."""
-        if self._clock() < self._broken_until:
+        has_failed = self._clock() < self._broken_until
+        if has_failed and not (self._was_full and self._is_optional):
             raise SpillFailed(self._trouble[0])
+        # The pages of a failed write are free, but have no space on the disk.
+        may_grow = has_failed or size > len(self._free) * _PAGE_BYTES
         try:
             self._file = self._file or self._open()
-            usage = shutil.disk_usage(self._folder) if size > len(self._free) * _PAGE_BYTES else None
+            usage = shutil.disk_usage(self._folder) if may_grow else None
         except OSError as error:
-            raise self._broken(_cause(error)) from error
+            raise self._broken(error) from error
         if self._is_optional and usage:
             kept_bytes = min(_KEPT_FREE_BYTES, _KEPT_FREE_FRACTION * usage.total)
             if usage.free - self.unwritten_bytes - size < kept_bytes:
@@ -186,7 +192,7 @@ class SpillFile:
             buffer[: len(sealed)] = sealed
             self._transfer(record, buffer, is_write=True)
         except (OSError, MemoryError) as error:
-            self._broken(_cause(error))
+            self._broken(error)
             self._lose(record)
         record.source = None
 
@@ -205,7 +211,7 @@ class SpillFile:
                 return reading.result(_READ_TIMEOUT_S if self._is_optional else None)
             except (OSError, MemoryError) as error:
                 self._lose(record)
-                raise self._broken(_cause(error)) from None
+                raise self._broken(error) from None
 
         return finish
 
@@ -265,7 +271,8 @@ class SpillFile:
                 part, buffer = buffer[: len(run) * _PAGE_BYTES], buffer[len(run) * _PAGE_BYTES :]
                 file.seek(run.start * _PAGE_BYTES)
                 if (file.write(part) if is_write else file.readinto(part)) != len(part):  # type: ignore[attr-defined]  # The file is unbuffered.
-                    raise OSError(f"the disk of {self._folder} is full or has lost data")
+                    code = errno.ENOSPC if is_write else errno.EIO
+                    raise OSError(code, f"the disk of {self._folder} is full or has lost data")
             if not self._is_direct:
                 disk.evict_from_page_cache(file)
 
@@ -314,9 +321,10 @@ class SpillFile:
             _log.warning("%s", self.warning)
         return SpillFailed(cause)
 
-    def _broken(self, cause: str) -> SpillFailed:
+    def _broken(self, error: Exception) -> SpillFailed:
+        self._was_full = isinstance(error, OSError) and error.errno == errno.ENOSPC
         self._broken_until = self._clock() + RETRY_S
-        return self.warn(cause)
+        return self.warn(_cause(error))
 
     # --- a worker that re-executes itself (`sleep.py`) ----------------------------------------------------------------
 
