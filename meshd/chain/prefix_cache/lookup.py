@@ -128,9 +128,10 @@ class StateLookup:
         return _with_breakpoint(kept, max([same, *(place.have for place in found)]))
 
     def _awaits_memory(self, engine: Engine, opening: Opening, wanted: Transcript) -> bool:
-        """Return whether a failover depends on a long cached prefix, because it has no replicated KV cache of its own."""
+        """Return whether a failover depends on a long cached prefix, because none of these layers were replicated for it."""
         hop = self._hops.hop(opening.session, opening.layers)
-        if hop is None or not hop.takes_over or opening.session in self._standby.catalog:
+        own = self._standby.catalog.get(opening.session)
+        if hop is None or not hop.takes_over or (own is not None and own.have(opening.layers)):
             return False
         return self._most_shared(engine, opening.session, wanted) >= thresholds.WAIT_TOKENS
 

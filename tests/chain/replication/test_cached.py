@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
+from meshd.chain.replication.catalog import CopyRecord
 from meshd.errors import Busy
 from meshd.inference.hash_engine.engine import HashEngine
 from tests.chain.replication.rooms import BACK, FRONT, WHOLE, computed, room_of, virtual
@@ -168,8 +169,16 @@ def stall_replication(room, number):
 
 
 @pytest.mark.usefixtures("disks")
+@pytest.mark.parametrize("has_record", [False, True])
 @virtual
-async def test_an_early_failover_waits_for_the_full_standby_of_the_turn_before():
+async def test_an_early_failover_waits_for_the_full_standby_of_the_turn_before(has_record):
+    """The standby may have a record of the session without these layers, as after it has swapped out another stage."""
+
+    def kill(number):
+        for hop in room.nodes[number].service.hops if has_record else ():
+            room.nodes[2].copies.standby.catalog[hop.session] = CopyRecord(hop.session)
+        room.kill(number)
+
     async with room_of(WHOLE) as room, trio.open_nursery() as nursery:
         await add_small(room, 2)
         history, _ = await said(room, turn((), LONG, pinned=pinned(1)))
@@ -178,7 +187,7 @@ async def test_an_early_failover_waits_for_the_full_standby_of_the_turn_before()
         stall_replication(room, 1)
         nursery.start_soon(said, room, replace(turn((), LONG.upper(), pinned=pinned(2)), max_tokens=200))
         await trio.sleep(2)
-        _, report = await said(room, turn(history, pinned=pinned(1)), on_token=room.at(4, room.kill, 1))
+        _, report = await said(room, turn(history, pinned=pinned(1)), on_token=room.at(4, kill, 1))
         assert sum(each.replayed_tokens for each in report.recoveries) <= MOST_REPLAYED
         assert [hop.node_id for hop in report.route] == [*pinned(2)]
 
