@@ -254,14 +254,18 @@ class AnnouncedContext:
 
     def _may_recover(self, directory: Directory, *, has_route: bool) -> bool:
         """Return whether the route that supported the announced length may have lost its memory only temporarily."""
-        if not has_route:
-            return self._gone(directory)
-        if self._is_broken(directory):
+        if self._gone(directory):
             return True
-        offers = [directory.members[node].advert.offer for node in self._nodes]
-        has_new_model = bool(self._other_models_in(directory, or_loading=True) - self._other_models)
-        # Another model shortens the context for good. An older node shows by how much only once its spares sleep again.
-        return any(offer.spares or offer.loading for offer in offers) and (self.held > 0 or not has_new_model)
+        if not has_route:
+            return False
+        offers = {node: directory.members[node].advert.offer for node in self._nodes}
+        with_new_model = {node for node, _ in self._other_models_in(directory, or_loading=True) - self._other_models}
+        # Another model shortens the context for good, whether it has evicted a node's layers or shares that node.
+        if self._is_broken(directory):
+            return all(offers[node].layers or offers[node].loading for node in with_new_model)
+        # An older node shows by how much only once its spares sleep again.
+        is_lending = any(offer.spares or offer.loading for offer in offers.values())
+        return is_lending and (self.held > 0 or not with_new_model)
 
     def _other_models_in(self, directory: Directory, *, or_loading: bool) -> set[tuple[NodeId, str]]:
         """Return the nodes of the route and the digests of their other models in memory."""

@@ -26,6 +26,19 @@ def test_another_model_shortens_the_context_at_once_but_not_by_what_a_spare_has_
     assert lengths(room(2048), room(1000), room(869, other)) == [2048, 2048, 2048]
 
 
+def test_a_replica_that_another_model_has_evicted_is_not_awaited():
+    def replicas(layers, *others):
+        small, large = advert(1, 1000, (0, 30)), advert(2, 2000, (0, 30))
+        adverts = (
+            replace(small, offers=(replace(small.offer, kv_tokens=1000),)),
+            replace(large, offers=(replace(large.offer, kv_tokens=2048, layers=layers), *others)),
+        )
+        return Directory(node(1)).replace([Member(each, admitted=True) for each in adverts])
+
+    other = Offer("other", "e", "bf16", num_layers=1, layers=LayerRange(0, 1))
+    assert lengths(replicas(LayerRange(0, 30)), replicas(None), replicas(None, other)) == [2048, 2048, 1000]
+
+
 def test_the_context_is_held_only_as_far_as_it_can_return():
     borrowed = room(1000, lasting=2048), room(869, lasting=1800), room(1800, lasting=1800)
     assert lengths(room(2048, lasting=2048), *borrowed) == [2048, 2048, 1800, 1800]
