@@ -661,13 +661,15 @@ class HopSession:
     def _joins_step(self, fill: Fill) -> bool:
         """Return whether to compute replayed tokens and the waiting step in a single forward pass.
 
-        This is done for a stage that runs from disk, where every pass reads all weights again.
+        This is done for a stage that runs from disk, where every pass reads all weights again. The inputs are concatenated,
+        which is impossible if image embeddings follow the replayed token ids.
         """
         if not (self.stage.from_disk and self._queue) or self._fills:
             return False
         step = self._queue[0].step
         is_awaited = (fill.attempt, fill.seq) == step.key and fill.end == step.start
-        return is_awaited and step.n > 0 and not (step.speculative or step.plan.spans)
+        has_embeddings = self.layers.start == 0 and len(fill.rows) > 4 * fill.n
+        return is_awaited and step.n > 0 and not (step.speculative or step.plan.spans or has_embeddings)
 
     def _is_void(self, step: Step) -> bool:
         return step.speculative and step.key <= self._voided

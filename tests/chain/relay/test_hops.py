@@ -173,6 +173,17 @@ def test_a_spare_computes_the_last_missing_rows_in_one_run_with_their_step() -> 
     assert table.tick(10 * NEED_RETRY_S) == []
 
 
+@pytest.mark.parametrize(("embeddings", "tokens"), [(b"", 3), (b"e" * 16, 2)], ids=["text", "image"])
+def test_a_spare_of_the_first_layer_appends_no_token_ids_to_image_embeddings(embeddings, tokens) -> None:
+    first = LayerRange(0, MIDDLE.end)
+    table = HopTable(B)
+    table.spares = {FIRST_SPARE_GENERATION: HeldLayers("d", first, FIRST_SPARE_GENERATION)}
+    route = (Hop(B, first, FIRST_SPARE_GENERATION), *STEP.plan.route[1:])
+    table.receive(changed(STEP, route=route, origin=None, start=2, n=1, rows=pack_ids([7])), ENTRY, 0.0)
+    job = compute(table.receive(Fill(SESSION, 1, 1, first, 0, 2, pack_ids([5, 6]) + embeddings), ENTRY, 0.0))
+    assert (job.run.n, job.run.rows) == (tokens, pack_ids([5, 6, 7][:tokens]) + embeddings)
+
+
 def test_an_evicted_session_asks_again() -> None:
     table = hops()
     table.settle(compute(table.receive(STEP, A, 0.0)), Ran(rows=b"y" * 48), 0.0)
