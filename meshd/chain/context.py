@@ -185,6 +185,9 @@ class AnnouncedContext:
         self._tokens = 0
         self._nodes: frozenset[NodeId] = frozenset()
         self._other_models: set[tuple[NodeId, str]] = set()  # These were loaded on the route's nodes at that length.
+        self._models_beside: set[tuple[NodeId, str]] = (
+            set()
+        )  # These have joined since, without evicting the route's layers.
         self._short_since = math.inf
         self.held = 0  # This is the length while it exceeds what any route supports, and otherwise 0.
 
@@ -200,6 +203,7 @@ class AnnouncedContext:
         tokens, nodes = best_route(directory, spec)
         if self._nodes and not self._is_broken(directory):
             self._tokens = min(self._tokens, max(tokens, self._lasting_tokens(directory)))
+            self._models_beside = self._new_models(directory)
         # A node whose spare has just been woken still advertises the length that it had before.
         is_on_spares = bool(tokens and self._is_broken(directory) and _gaps(directory, spec.digest, spec.num_layers))
         if is_on_spares or (tokens < self._tokens and self._may_recover(directory, has_route=bool(tokens))):
@@ -259,13 +263,17 @@ class AnnouncedContext:
         if not has_route:
             return False
         offers = {node: directory.members[node].advert.offer for node in self._nodes}
-        with_new_model = {node for node, _ in self._other_models_in(directory, or_loading=True) - self._other_models}
+        new_models = self._new_models(directory)
         # Another model shortens the context for good, whether it has evicted a node's layers or shares that node.
         if self._is_broken(directory):
-            return all(offers[node].layers or offers[node].loading for node in with_new_model)
+            return all(offers[node].layers or offers[node].loading for node, _ in new_models - self._models_beside)
         # An older node shows by how much only once its spares sleep again.
         is_lending = any(offer.spares or offer.loading for offer in offers.values())
-        return is_lending and (self.held > 0 or not with_new_model)
+        return is_lending and (self.held > 0 or not new_models)
+
+    def _new_models(self, directory: Directory) -> set[tuple[NodeId, str]]:
+        """Return the route's nodes and the digests of the models that they have begun to load since that length was set."""
+        return self._other_models_in(directory, or_loading=True) - self._other_models
 
     def _other_models_in(self, directory: Directory, *, or_loading: bool) -> set[tuple[NodeId, str]]:
         """Return the nodes of the route and the digests of their other models in memory."""

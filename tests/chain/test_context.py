@@ -7,6 +7,8 @@ from meshd.directory import Directory, Member
 from meshd.vocabulary import FIRST_SPARE_GENERATION, LayerRange, Offer, Spare
 from tests.planning.specs import advert, node, spec
 
+OTHER = Offer("other", "e", "bf16", num_layers=1, layers=LayerRange(0, 1))
+
 
 def room(tokens, *others, lasting=0):
     """Return a lone node with a spare, which holds ``tokens`` beside the ``others`` models."""
@@ -21,22 +23,28 @@ def lengths(*rooms):
 
 
 def test_another_model_shortens_the_context_at_once_but_not_by_what_a_spare_has_borrowed():
-    other = Offer("other", "e", "bf16", num_layers=1, layers=LayerRange(0, 1))
-    assert lengths(room(2048), room(1800, other)) == [2048, 1800]
-    assert lengths(room(2048), room(1000), room(869, other)) == [2048, 2048, 2048]
+    assert lengths(room(2048), room(1800, OTHER)) == [2048, 1800]
+    assert lengths(room(2048), room(1000), room(869, OTHER)) == [2048, 2048, 2048]
+
+
+def replicas(layers, *others, tokens=2048):
+    """Return a room of a small replica, and a large node with these ``layers`` and ``others`` beside them."""
+    small, large = advert(1, 1000, (0, 30)), advert(2, 2000, (0, 30))
+    spares = (Spare(LayerRange(0, 1), FIRST_SPARE_GENERATION),)
+    adverts = (
+        replace(small, offers=(replace(small.offer, kv_tokens=1000),)),
+        replace(large, offers=(replace(large.offer, kv_tokens=tokens, layers=layers, spares=spares), *others)),
+    )
+    return Directory(node(1)).replace([Member(each, admitted=True) for each in adverts])
 
 
 def test_a_replica_that_another_model_has_evicted_is_not_awaited():
-    def replicas(layers, *others):
-        small, large = advert(1, 1000, (0, 30)), advert(2, 2000, (0, 30))
-        adverts = (
-            replace(small, offers=(replace(small.offer, kv_tokens=1000),)),
-            replace(large, offers=(replace(large.offer, kv_tokens=2048, layers=layers), *others)),
-        )
-        return Directory(node(1)).replace([Member(each, admitted=True) for each in adverts])
+    assert lengths(replicas(LayerRange(0, 30)), replicas(None), replicas(None, OTHER)) == [2048, 2048, 1000]
 
-    other = Offer("other", "e", "bf16", num_layers=1, layers=LayerRange(0, 1))
-    assert lengths(replicas(LayerRange(0, 30)), replicas(None), replicas(None, other)) == [2048, 2048, 1000]
+
+def test_a_replica_that_has_crashed_beside_a_new_model_is_awaited():
+    lending = replicas(LayerRange(0, 30), tokens=1500), replicas(LayerRange(0, 30), OTHER, tokens=1500)
+    assert lengths(replicas(LayerRange(0, 30)), *lending, replicas(None, OTHER)) == [2048] * 4
 
 
 def test_the_context_is_held_only_as_far_as_it_can_return():
