@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -112,22 +112,22 @@ class MemoryLedger:
         finally:
             self.granted.remove(need)
 
-    async def wait_for(self, need: MemoryNeed) -> None:
-        """Wait until the memory is free, without holding it. Raises Busy."""
+    async def wait_for(self, need: MemoryNeed, *, is_urgent: Callable[[], bool] = lambda: False) -> None:
+        """Wait until the memory is free or the need ``is_urgent``, without holding the memory. Raises Busy."""
         self.waiting.append(need)
         try:
             with trio.fail_after(WAIT_S):
                 with trio.move_on_after(_SILENT_WAIT_S):
-                    return await self._until_it_fits(need)
+                    return await self._until_it_fits(need, is_urgent)
                 _log.warning("%s waits for %d MB of memory", need.what, math.ceil(need.size_bytes / MB))
-                await self._until_it_fits(need)
+                await self._until_it_fits(need, is_urgent)
         except trio.TooSlowError:
             raise self._refusal(need) from None
         finally:
             self.waiting.remove(need)
 
-    async def _until_it_fits(self, need: MemoryNeed) -> None:
-        while not self.fits(need):
+    async def _until_it_fits(self, need: MemoryNeed, is_urgent: Callable[[], bool]) -> None:
+        while not (self.fits(need) or is_urgent()):
             self.wanted.set()
             await self._measured.wait()
 

@@ -24,14 +24,16 @@ from meshd.background_policy import BackgroundJob
 from meshd.chain.entry.replicas import spared
 from meshd.chain.replication.service import HANDOVER_TIMEOUT_S, SPARE_ANNOUNCE_S
 from meshd.directory import Directory, Roster
-from meshd.errors import MeshdError
+from meshd.errors import Busy, MeshdError
 from meshd.eventlog import EventLog
 from meshd.hosting.spares.disk_speed import disk_bytes_per_s
 from meshd.hosting.spares.spare_store import DiskUse, SpareStore
 from meshd.hosting.wakeup import on_route_change
 from meshd.inference.engine import Engine
+from meshd.inference.engines import disk_working_bytes
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import Loader
+from meshd.memory_ledger import MemoryNeed, ledger
 from meshd.models.storage.store import LocalModel
 from meshd.planning.footprint import Sizes
 from meshd.planning.layout import working
@@ -425,17 +427,28 @@ class SpareService:
     # --- actions ------------------------------------------------------------------------------------------------------
 
     async def _take(self, spare: _Spare) -> None:
-        turn = partial(self._served.background.turn, is_awaited=partial(self._is_awaited, spare))
+        is_awaited = partial(self._is_awaited, spare)
+        turn = partial(self._served.background.turn, is_awaited=is_awaited)
         try:
             await self._store.fetch(spare.layers, partial(turn, BackgroundJob.SPARE_FETCH))
         except MeshdError as error:
             self._failed(spare, error.message)
         else:
             async with turn(BackgroundJob.SPARE_START):
-                await self._start(spare)
+                await self._start(spare, is_urgent=is_awaited)
         self._show()
 
-    async def _start(self, spare: _Spare) -> None:
+    def _memory_need(self, spare: _Spare) -> MemoryNeed:
+        spec = self._local.spec
+        return MemoryNeed(f"starting the spare of layers {spare.layers} of {spec.name}", disk_working_bytes(spec))
+
+    async def _start(self, spare: _Spare, *, is_urgent: Callable[[], bool] = lambda: False) -> None:
+        """Start and verify a spare's engine, once the machine has memory for it or the start ``is_urgent``."""
+        try:
+            await ledger().wait_for(self._memory_need(spare), is_urgent=is_urgent)
+        except Busy as error:
+            self._failed(spare, error.message)
+            return
         try:
             spare.set_engine(await self._load(spare.layers, next(self._generations), lambda _stage, _share: None))
         except MeshdError as error:
@@ -444,6 +457,10 @@ class SpareService:
             self._emit(spare.layers, "ready", "are a spare on this node's disk")
 
     async def _start_cover(self, spare: _Spare) -> None:
+        # The reload itself may be what frees memory, so it waits only for the eviction of caches.
+        if self._memory_need(spare).size_bytes > ledger().obtainable_bytes:
+            self._emit_uncovered(spare, "the device has too little free memory")
+            return
         bytes_per_s = 0.0
         with trio.move_on_after(TEMPORARY_ENGINE_TIMEOUT_S) as timing:
             bytes_per_s = await disk_bytes_per_s(self._local)

@@ -1,5 +1,6 @@
 """Spares in a room of whole daemons, on the simulator's clock. A layer takes 10 MB, and 75 MB hold six of the twelve."""
 
+from contextlib import contextmanager
 from unittest import mock
 
 import pytest
@@ -8,7 +9,9 @@ import trio
 from meshd.background_policy import Activity
 from meshd.hosting.spares import service
 from meshd.hosting.spares.spare_store import SpareStore
-from meshd.vocabulary import LayerRange
+from meshd.memory_ledger import WAIT_S
+from meshd.system.device import Memory
+from meshd.vocabulary import MB, LayerRange
 from tests.sim.models.spared import SPARES, A, answer_during, halves, spared
 from tests.sim.whole.asking import Wish, administer, call
 from tests.sim.whole.models import flag, story
@@ -139,6 +142,50 @@ async def test_a_reload_waits_for_its_cover_as_long_as_the_size_of_its_layers_de
         await middle.kill()
         await script.until(lambda: (first.layers, last.layers) == (FRONT, BACK), 90)
     assert not [line for line in script.room.trace if "no spare while this node reloads" in line and last.name in line]
+
+
+@contextmanager
+def short_of_memory():
+    """Leave no device the 80 MB that a spare's engine takes."""
+    with (
+        mock.patch("meshd.system.device.memory", return_value=Memory(100 * MB, 1000 * MB)),
+        mock.patch.object(service, "disk_working_bytes", return_value=80 * MB),
+    ):
+        yield
+
+
+@story
+async def test_a_spare_starts_only_when_the_machine_has_memory_for_it(script):
+    with short_of_memory():
+        front, back = await halves(script)
+        await script.until(lambda: front.layers and back.layers)
+        await trio.sleep(2 * WAIT_S)
+        assert spares(front) == spares(back) == []
+        assert any("cannot be a spare here: this device is out of memory" in line for line in script.room.trace)
+    await spared(script, front)
+
+
+@story
+async def test_a_spare_that_waits_for_memory_starts_when_requests_depend_on_it(script):
+    with short_of_memory():
+        front, back = await halves(script)
+        await script.until(lambda: front.layers and back.layers)
+        await trio.sleep(WAIT_S / 3)
+        assert (await call(front, "/status"))["memory"]["waiting"]
+        await back.kill()
+        await script.until(lambda: spares(front) == [BACK], 10)
+
+
+@story
+async def test_a_reload_starts_no_cover_without_memory_for_it(script):
+    first, middle, last = await thirds(script)
+    middle.disk.bytes_per_s = 3000e6
+    await spared(script, first)
+    with short_of_memory():
+        await trio.sleep(10)
+        await middle.kill()
+        await script.until(lambda: (first.layers, last.layers) == (FRONT, BACK), 30)
+    assert any("no spare while this node reloads: the device has too little" in line for line in script.room.trace)
 
 
 async def slowly(*arguments, from_disk=SlowLoader.from_disk):

@@ -24,6 +24,7 @@ from meshd.hosting.replica.load_stage import StageLoader
 from meshd.inference.engine import Engine
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.links.identity.node_key import Identity, NodeKey
+from meshd.memory_ledger import LEDGER, MemoryLedger
 from meshd.node.listen import Sockets
 from meshd.vocabulary import Endpoint, LayerRange, NodeId
 from tests.chain.replication.faults import spoil
@@ -174,6 +175,7 @@ class Device:
         try:
             with self._scope:
                 async with trio.open_nursery() as self._nursery:
+                    LEDGER.set(MemoryLedger())
                     self.daemon = Daemon(config, identity, None, sockets, self._nursery)
                     self.daemon.log.subscribe(lambda event: self._tell(self.name, event))
                     await self.daemon.run(cast(Any, SilentManager()))
