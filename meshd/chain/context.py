@@ -243,7 +243,9 @@ class AnnouncedContext:
         return KvShortage(f"the nodes that are left {left}; {cause}", is_passing, is_planned)
 
     def _gone(self, directory: Directory) -> bool:
-        return not all(member and _present(member) for member in map(directory.get, self._nodes))
+        """Return whether a node of the route has left or fallen silent."""
+        members = map(directory.get, self._nodes)
+        return not all(member and _present(member) and not member.is_unresponsive for member in members)
 
     def _is_broken(self, directory: Directory) -> bool:
         return self._gone(directory) or not all(directory.members[node].advert.offer.layers for node in self._nodes)

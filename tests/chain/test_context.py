@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from meshd.chain.context import AnnouncedContext
 from meshd.directory import Directory, Member
-from meshd.vocabulary import FIRST_SPARE_GENERATION, LayerRange, Offer, Spare
+from meshd.vocabulary import FIRST_SPARE_GENERATION, LayerRange, NodeStatus, Offer, Spare
 from tests.planning.specs import advert, node, spec
 
 OTHER = Offer("other", "e", "bf16", num_layers=1, layers=LayerRange(0, 1))
@@ -45,6 +45,18 @@ def test_a_replica_that_another_model_has_evicted_is_not_awaited():
 def test_a_replica_that_has_crashed_beside_a_new_model_is_awaited():
     lending = replicas(LayerRange(0, 30), tokens=1500), replicas(LayerRange(0, 30), OTHER, tokens=1500)
     assert lengths(replicas(LayerRange(0, 30)), *lending, replicas(None, OTHER)) == [2048] * 4
+
+
+def test_a_model_that_moves_in_from_a_silent_node_does_not_shorten_the_context():
+    def halves(state, tokens, *others):
+        front, back = advert(1, 1000, (0, 15)), advert(2, 1000, (15, 30))
+        front = replace(front, offers=(replace(front.offer, kv_tokens=tokens, lasting_tokens=tokens), *others))
+        back = replace(back, offers=(replace(back.offer, kv_tokens=2048),))
+        return Directory(node(1)).replace([Member(front, admitted=True), Member(back, state=state, admitted=True)])
+
+    failing = halves(NodeStatus.SUSPECT, 1500, OTHER), halves(NodeStatus.DEAD, 1500, OTHER)
+    returned = halves(NodeStatus.ALIVE, 1500, OTHER)
+    assert lengths(halves(NodeStatus.ALIVE, 2048), *failing, returned) == [2048, 2048, 2048, 1500]
 
 
 def test_the_context_is_held_only_as_far_as_it_can_return():
