@@ -96,6 +96,13 @@ class _StandbyStream:
     row_bytes: int = 0
     lacking: Marks = ()  # The standby still needs snapshots of the recurrent state at these prompt cache breakpoints.
     is_low_on_memory: bool = False  # The standby has reported this in its latest acknowledgement.
+    # Tokens that had left the sliding window were not sent, so the standby cannot resume at these positions.
+    incomplete_windows: range = range(0)
+
+    @property
+    def restorable(self) -> int:
+        """The number of tokens that the standby could restore, if the model needs no snapshots."""
+        return self.incomplete_windows.start if self.have in self.incomplete_windows else self.have
 
     @property
     def prefill_piece_bytes(self) -> int:
@@ -223,7 +230,8 @@ class CopySender:
     def _behind(self, one: _ReplicatedHop) -> int:
         engine = self._engine_of(one.hop)
         recurrent = engine is not None and engine.info.snapshot_bytes > 0
-        return max(0, one.hop.final - min(feed.snapshot_at if recurrent else feed.have for feed in one.feeds.values()))
+        restorable = min(feed.snapshot_at if recurrent else feed.restorable for feed in one.feeds.values())
+        return max(0, one.hop.final - restorable)
 
     def _restorable(self, one: _ReplicatedHop) -> int:
         """Return how many positions the standbys could restore, which is 0 unless every layer has a standby."""
@@ -663,6 +671,8 @@ class CopySender:
         # corrupt.
         if made.windowless and not self._follows_turns(standby):
             raise PeerError("a standby with an older meshd needs the tokens that have left the sliding window")
+        if made.windowless:
+            feed.incomplete_windows = range(feed.restorable, one.hop.final)
         await self._send_piece(one, standby, feed, made.piece, made.end)
         feed.row_bytes = len(made.piece) // max(1, made.end - feed.have)
         feed.have = made.end

@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 import trio.testing
+from msgspec import structs
 
 from meshd.chain.replication import sender
 from meshd.chain.replication.catalog import CopyRecord
@@ -240,6 +241,22 @@ async def test_under_a_rate_limit_the_copy_lags_and_catches_up():
         assert behind[10] > 200
         assert behind[-1] <= FEW
         assert copies.counters["copy_sent_bytes"] < 25_000 * out.times[-1]
+
+
+@virtual
+async def test_tokens_without_their_sliding_window_count_as_lag(monkeypatch):
+    async def export(engine, ask, export=HashEngine.export):
+        return structs.replace(await export(engine, ask), windowless=ask.start < 300)
+
+    monkeypatch.setattr(HashEngine, "export", export)
+    monkeypatch.setattr(sender, "PIECE_BYTES", (2048, 2048))
+    monkeypatch.setattr(sender.CopySender, "_follows_turns", lambda *_: True)
+    async with room_of(FRONT, BACK, BACK, mbit=0.2) as room:
+        copies, behind = room.nodes[2].copies, []
+        await room.ask(ENTRY, over(1, 2), on_token=lambda _: behind.append(copies.behind))
+        assert all(lag >= len(PROMPT) or lag <= TOKENS for lag in behind)
+        assert behind[0] >= len(PROMPT)
+        assert behind[-1] <= FEW
 
 
 @virtual
