@@ -38,7 +38,7 @@ from meshd.inference.worker.kv.prefix_cache import LastRow
 from meshd.inference.worker.kv.sessions import Sessions
 from meshd.inference.worker.run_ahead import RunAhead
 from meshd.inference.worker.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
-from meshd.inference.worker.sleep import RetainedKv
+from meshd.inference.worker.sleep import SLEEP_AFTER_S, RetainedKv
 from meshd.inference.worker.stage import (
     Array,
     DraftingStage,
@@ -126,7 +126,7 @@ class Loop:
         may_run_ahead: Callable[[], bool] = lambda: True,
         kept: RetainedKv | None = None,
     ) -> None:
-        self.stands_by = True  # `Engine.stand_by` sets whether the worker may sleep when idle.
+        self._stands_by = True  # `Engine.stand_by` sets whether the worker may sleep when idle.
         self._stage = stage
         self._from_disk = config.from_disk
         self._idle_since: float | None = None
@@ -195,16 +195,18 @@ class Loop:
         """Whether any call is waiting to be computed."""
         return bool(self._runs or self._stateless)
 
-    def idle_s(self) -> float:
-        """Return how many seconds the worker has had no sessions and no work.
+    def is_sleep_due(self) -> bool:
+        """Return whether the worker has had no sessions and no work for long enough to unload its stage.
 
-        The time counts from the first call of this method that found the worker idle.
+        The time counts from the first call of this method that found the worker idle. Only sleep frees the compute
+        buffers, so it comes sooner if evicting every cache would leave the machine short of memory.
         """
-        if self.busy or self._sessions:
-            return 0.0
+        if self.busy or self._sessions or not self._stands_by:
+            return False
         if self._idle_since is None:
             self._idle_since = self._clock()
-        return self._clock() - self._idle_since
+        is_short = self._ledger.ceiling is not None and self._ledger.ceiling.cache_bytes < 0
+        return self._clock() - self._idle_since > (_IDLE_POLL_S if is_short else SLEEP_AFTER_S)
 
     @property
     def kept(self) -> RetainedKv:
@@ -562,7 +564,7 @@ class Loop:
                 self._report(0)
                 self._vitals.publish()
             case _:
-                self.stands_by = messages.StandBy.read_untrusted(message).standing
+                self._stands_by = messages.StandBy.read_untrusted(message).standing
         return None
 
     def _copy(self, call: WorkerCall, kept: replication.WorkerReplication) -> None:

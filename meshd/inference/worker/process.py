@@ -32,7 +32,7 @@ from meshd.inference.worker.colocated import ColocatedModel, HostLink
 from meshd.inference.worker.loop import Loop
 from meshd.inference.worker.pooling_loop import Embedder, PoolingLoop
 from meshd.inference.worker.scheduler import BLOCK_ROWS
-from meshd.inference.worker.sleep import SLEEP_AFTER_S, RetainedKv, Sleeper, SleepingStage
+from meshd.inference.worker.sleep import RetainedKv, Sleeper, SleepingStage
 from meshd.inference.worker.stage import Closeable, ProgressReporter, ScanningStage, Stage
 from meshd.inference.worker.state import most_tokens
 from meshd.inference.worker.threads import ThreadGovernor
@@ -168,7 +168,7 @@ class _Worker:
         self, stage: Stage | Embedder, loop: Loop | PoolingLoop, config: messages.WorkerConfig, loaded: messages.Loaded
     ) -> Sleeper:
         governor = self._governor
-        while not (config.from_disk and isinstance(loop, Loop) and loop.stands_by and loop.idle_s() > SLEEP_AFTER_S):
+        while not (config.from_disk and isinstance(loop, Loop) and loop.is_sleep_due()):
             if governor and governor.record(time.monotonic(), self.vitals.computed_s) != self._threads:
                 self._threads = governor.threads
                 stage.use_threads(self._threads)

@@ -453,6 +453,22 @@ def test_a_daemon_that_disconnects_during_an_adjustment_ends_the_loop(monkeypatc
     assert not bench.desk.errors
 
 
+@pytest.mark.parametrize(
+    ("cache_bytes", "standing", "due"),
+    [(0, True, [False, False, True]), (-1, True, [False, True, True]), (-1, False, [False] * 3)],
+)
+def test_an_idle_spare_sleeps_sooner_on_a_machine_that_is_short_of_memory(cache_bytes, standing, due):
+    bench = Bench()
+    bench.ask(messages.SetCeiling(Ceiling(cache_bytes, 0)).message())
+    bench.ask(messages.StandBy(standing).message())
+    bench.turns()
+    seen = []
+    for seconds in (0.0, 0.5, 3.0):
+        bench.now += seconds
+        seen.append(bench.loop.is_sleep_due())
+    assert seen == due
+
+
 def test_a_step_that_fails_ahead_fails_only_the_run_that_asks_for_it():
     bench = Bench()
     bench.stage.runs_ahead = True
