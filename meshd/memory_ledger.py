@@ -27,6 +27,9 @@ WAIT_S: Final = 90.0
 _RETRY_WINDOW_S: Final = 10.0
 _SHORTAGE_GAP_S: Final = 5.0  # A request that waits for KV cache memory asks more often than this.
 _SILENT_WAIT_S: Final = 2.0  # Evicting cached chats takes less than this, so only a longer wait is logged.
+# A node that can obtain less than this is low on memory. The largest chunk of a replicated KV cache takes as much in
+# transit, because its 16 MB are in the daemon's and the worker's memory up to six times.
+_LOW_BYTES: Final = 96 * MB
 
 _log = logging.getLogger(__name__)
 
@@ -159,3 +162,8 @@ LEDGER: Final[ContextVar[MemoryLedger]] = ContextVar("ledger")
 def ledger() -> MemoryLedger:
     """Return the running node's ledger, or else one without a limit."""
     return LEDGER.get(None) or MemoryLedger()
+
+
+def is_low_on_memory() -> bool:
+    """Return whether this node should give up the memory that only makes it faster."""
+    return ledger().obtainable_bytes < _LOW_BYTES

@@ -392,9 +392,9 @@ class HopTable:
             resumed, state.paused = state.paused, []
         return [*self._queue.try_next(), *resumed]
 
-    def tick(self, now: float) -> list[Effect]:
+    def tick(self, now: float, *, is_low_on_memory: bool = False) -> list[Effect]:
         """Expire idle sessions, resend unanswered `Need` requests, and retry the first computation waiting for memory."""
-        effects = self._vacate_unused_spares(now - SESSION_IDLE_TIMEOUT_S)
+        effects = self._vacate_unused_spares(now if is_low_on_memory else now - SESSION_IDLE_TIMEOUT_S)
         if not self._queue:
             self._expire_swaps()
         for session, state in list(self._sessions.items()):

@@ -24,6 +24,7 @@ from meshd.chain.transcript import Transcript
 from meshd.errors import BadTensor, Busy, GrammarFailed, MeshdError, NeedRows, RangeNotHeld
 from meshd.inference.engine import Computed, Engine, Opening, Ran, Restore, Run
 from meshd.inference.served import ServedModel
+from meshd.memory_ledger import is_low_on_memory
 from meshd.signals import Signal
 from meshd.ticks import tick
 from meshd.vocabulary import FIRST_SPARE_GENERATION, LayerRange, ModelSpec, NodeId, Route, SessionId
@@ -161,7 +162,7 @@ class Relay:
                 self._busy = trio.Event()
                 await self._busy.wait()
             await tick(TICK_S)
-            self._carry(self.hops.tick(trio.current_time()))
+            self._carry(self.hops.tick(trio.current_time(), is_low_on_memory=is_low_on_memory()))
 
     def deliver(self, source: NodeId, message: ChainMessage) -> None:
         """Deliver a message to a local stage, or forward it if it is meant for the session's entry node."""

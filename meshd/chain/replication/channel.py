@@ -12,7 +12,6 @@ import trio
 from meshd.chain.replication.messages import MAX_FRAGMENT_BYTES, Ack, Fragment
 from meshd.errors import PeerError
 from meshd.links.interface import Stream
-from meshd.memory_ledger import ledger
 from meshd.vocabulary import MB
 
 # The sender waits this long for an acknowledgement. The timeout is long because the standby's engine stores incoming
@@ -24,12 +23,6 @@ _LIMITED_FRAGMENT_S: Final = 0.05
 _MAX_UNACKED_FRAGMENTS: Final = 8
 # During prefill, a piece may have this size, unless the sender or the standby is low on memory.
 PREFILL_PIECE_BYTES: Final = 16 * MB
-_COPIES_IN_TRANSIT: Final = 6  # A piece is in a node's memory up to this many times, in the daemon and the worker.
-
-
-def is_low_on_memory() -> bool:
-    """Return whether this node lacks the memory to send or receive a piece of `PREFILL_PIECE_BYTES`."""
-    return ledger().obtainable_bytes < _COPIES_IN_TRANSIT * PREFILL_PIECE_BYTES
 
 
 class RateLimit:

@@ -23,7 +23,7 @@ from msgspec import structs
 
 from meshd.chain.relay.hop import HopSession
 from meshd.chain.relay.hops import HopTable
-from meshd.chain.replication.channel import PREFILL_PIECE_BYTES, PeerChannel, RateLimit, is_low_on_memory, receive_ack
+from meshd.chain.replication.channel import PREFILL_PIECE_BYTES, PeerChannel, RateLimit, receive_ack
 from meshd.chain.replication.messages import CopyOffer, Fragment
 from meshd.chain.replication.placement import standbys
 from meshd.chain.replication.settings import CopySettings
@@ -43,6 +43,7 @@ from meshd.inference.served import ServedModel
 from meshd.links.codec import MAX_POSITION
 from meshd.links.frame import clip
 from meshd.links.interface import Links, Stream
+from meshd.memory_ledger import is_low_on_memory
 from meshd.models.sizes.experts import has_experts
 from meshd.status.coverage import format_ranges, missing
 from meshd.ticks import Rounds

@@ -11,7 +11,6 @@ from typing import Final
 import trio
 
 from meshd.chain.replication.catalog import Catalog, CopyRecord, matches
-from meshd.chain.replication.channel import is_low_on_memory
 from meshd.chain.replication.messages import Ack, CopyOffer, Fragment
 from meshd.chain.replication.settings import CopySettings
 from meshd.chain.steps import WINDOW_ROWS
@@ -20,6 +19,7 @@ from meshd.errors import BadTensor, Busy
 from meshd.inference.breakpoints import Marks
 from meshd.inference.engine import FAILOVER_GRACE_S, BeginCopy, Engine, MarkCopy, StorePiece
 from meshd.links.interface import Stream
+from meshd.memory_ledger import is_low_on_memory
 from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import MB, NodeId, SessionId
 

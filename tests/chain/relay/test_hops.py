@@ -134,6 +134,18 @@ def test_a_long_chat_gets_the_memory_of_a_spare_whose_session_waits_on_another_r
     assert (Vacate(SESSION, FIRST_SPARE_GENERATION) in effects) == is_vacated
 
 
+def test_a_session_that_has_left_a_spare_frees_it_when_the_node_is_low_on_memory():
+    table = hops()
+    last = LayerRange(8, 12)
+    table.spares = {FIRST_SPARE_GENERATION: HeldLayers("d", last, FIRST_SPARE_GENERATION)}
+    on_disk = changed(STEP, route=(Hop(B, last, FIRST_SPARE_GENERATION),), origin=MIDDLE, prompt_len=9, emit=0)
+    table.settle(compute(table.receive(on_disk, B, 0.0)), Ran(), 0.0)
+    assert table.tick(0.1, is_low_on_memory=True) == []
+    table.receive(changed(STEP, attempt=2, seq=3), A, 0.2)
+    assert table.tick(0.3) == []
+    assert table.tick(0.4, is_low_on_memory=True) == [Vacate(SESSION, FIRST_SPARE_GENERATION)]
+
+
 def test_missing_rows_are_asked_for_computed_and_kept() -> None:
     table = hops()
     late = changed(STEP, start=5, n=1, rows=b"x" * 16)
