@@ -12,7 +12,7 @@ from meshd.errors import Busy, NeedRows
 from meshd.inference.engine import BeginCopy, StorePiece
 from meshd.inference.prefix import Prefix, prompt_prefix
 from meshd.inference.schedule import Schedule
-from meshd.inference.worker.kv.ledger import CACHED, COPIES, LIVE_CHAT_TTL_S, LIVE_CHATS, Account, Use
+from meshd.inference.worker.kv.ledger import CACHED, COPIES, LIVE_CHAT_TTL_S, LIVE_CHATS, Account, KvLedger, Use
 from meshd.planning.live_memory import Ceiling
 from tests.chain.replication.faults import sealed
 from tests.inference.worker.nodes import ANSWER, BUDGET, LAYER, TEXTS, Node, Plain, Pool, Recurrent, Sharing
@@ -445,3 +445,15 @@ def test_a_spare_keeps_its_latest_chat_within_the_margin_of_the_caches(borrows, 
     assert len(node.sessions.prefixes) == is_kept
     node.ledger.ceiling = None
     assert (node.begin(1, BUDGET // 4).have == BUDGET // 4 - 1) == is_kept
+
+
+@pytest.mark.parametrize(("borrows", "failover"), [(True, False), (True, True), (False, True)])
+def test_only_the_first_failover_may_exceed_the_ceiling(borrows, failover):
+    ledger = KvLedger(1000, borrows=borrows)
+    ledger.ceiling = Ceiling(0, 50)
+    first, second = (Account(Use.SESSION, lambda *_: None, session=name) for name in "ab")
+    assert ledger.reserve_session(first, 100, 0.0, failover=failover)
+    assert not ledger.reserve_session(second, 100, 0.0, failover=failover)
+    assert ledger.reserve_session(first, 150, 0.0)
+    ledger.ceiling = Ceiling(0, 250)
+    assert ledger.reserve_session(second, 100, 0.0, failover=failover)

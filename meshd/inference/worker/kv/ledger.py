@@ -324,8 +324,8 @@ class KvLedger:
         sessions = self._of(Use.SESSION)
         idle = [each for each in sessions if each.session != account.session and self.now >= each.used_at + IDLE_S]
         missing_bytes = self.total(Use.SESSION) + size_bytes - account.size_bytes - self.budget_bytes
-        is_new = not (account.size_bytes or failover)
-        if missing_bytes > sum(each.size_bytes for each in idle) or (is_new and not self._is_below_ceiling(size_bytes)):
+        has_memory = account.size_bytes or self._is_below_ceiling(size_bytes, failover=failover)
+        if missing_bytes > sum(each.size_bytes for each in idle) or not has_memory:
             return False
         self.book(account, size_bytes)
         victims = ((each, Loss.STATE) for each in idle)
@@ -333,12 +333,16 @@ class KvLedger:
         self.settle(EvictionCause.SESSION, since, failover=failover)
         return True
 
-    def _is_below_ceiling(self, size_bytes: int) -> bool:
-        """Return whether the machine has the memory for a new session. Weights are shed only for one that runs alone."""
-        if self.ceiling is None or self.borrows:
-            return True
+    def _is_below_ceiling(self, size_bytes: int, *, failover: bool) -> bool:
+        """Return whether the machine has the memory for a new session.
+
+        Weights are shed only for a failover, or for a session that runs alone. A failover or a spare's session that runs
+        alone is always admitted, because no other session will free memory for it.
+        """
         running_bytes = self.total(Use.SESSION)
-        most_bytes = self.ceiling.session_bytes + self._sheddable_bytes * (self.sheds or not running_bytes)
+        if self.ceiling is None or (not running_bytes and (failover or self.borrows)):
+            return True
+        most_bytes = self.ceiling.session_bytes + self._sheddable_bytes * (self.sheds or failover or not running_bytes)
         return self._memory_for(running_bytes + size_bytes) <= most_bytes
 
     def fits_copy(self, more_bytes: int, account: Account) -> bool:
