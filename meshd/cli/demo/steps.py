@@ -216,21 +216,27 @@ class DemoRoom:
         say(f"slowing {slow} down, which has {before:.0%} of the traffic")
         busiest = max((route for route in routes if _uses(route, slow)), key=lambda route: _share([route], slow))
         with self._slowed(slow):
-            # Without this request, the bandit could leave the node by chance, before it has seen the slowdown.
-            self._sample([hop["name"] for hop in busiest["hops"]])
+            # Requests name that route until the bandit has seen the slowdown, because it could leave the node by chance.
+            is_noticed = was_overtaken = False
             for _ in range(_MAX_SAMPLES):
-                self._sample()
+                response = self._sample([] if is_noticed else [hop["name"] for hop in busiest["hops"]])
+                was_overtaken |= any(lost["from"] == slow for lost in response["recoveries"])
                 routes = self._routes()
-                if has_left := _is_measured_slow(routes, slow) and _share(routes, slow) <= before / 2:
+                is_noticed = was_overtaken or _is_measured_slow(routes, slow)
+                if is_noticed and _share(routes, slow) <= before / 2:
                     break
         shown = [route for route in routes if route["samples"] or route["expected_share"] >= 0.1]
         console.print(tables.routes_table({"models": {"": {"candidates": shown}}}))
-        if not has_left:
+        if was_overtaken:
+            typer.echo(f"a hedge overtook {slow}, so the bandit counts a failure of that route instead of its speed")
+        if not is_noticed:
+            raise _bug(f"the bandit has not noticed that {slow} is slow")
+        if _share(routes, slow) > before / 2:
             raise _bug(f"the bandit still sends {_share(routes, slow):.0%} of the traffic to the slow node")
 
-    def _sample(self, route: Sequence[str] = ()) -> None:
+    def _sample(self, route: Sequence[str] = ()) -> Response:
         with self.room.client(self._entry) as client:
-            client.ask("1, 2, 3, 4, 5, 6,", max_tokens=_SAMPLE_TOKENS, route=list(route) or None)
+            return client.ask("1, 2, 3, 4, 5, 6,", max_tokens=_SAMPLE_TOKENS, route=list(route) or None)
 
     def _routes(self) -> list[Route]:
         with self.room.client(self._entry) as client:
