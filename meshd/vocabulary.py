@@ -432,6 +432,7 @@ class Offer:
     # During a temporary shortage of memory, the node still announces this context length (`chain/context.py`).
     held_context: int = 0
     lasting_tokens: int = 0  # A node with spares holds this many tokens once they sleep. It is 0 if unknown.
+    awake_tokens: int = 0  # A node with several spares holds this many tokens while they all serve. It is 0 if unknown.
     # The KV cache holds this many tokens across all requests. The field is set only if the node can run any subrange of
     # its layers as a pipeline stage.
     split_tokens: int = 0

@@ -127,14 +127,15 @@ def _tokens_once_awake(offer: Offer, woken: Collection[int]) -> int:
     """Return a node's context length once its spares with the generations in ``woken`` serve.
 
     A spare advertises the length that it would have alone. Older releases advertise none, and keep at least half of the
-    memory for sessions.
+    memory for sessions. Several spares hold less than their layers suggest, because each has a worker of its own.
     """
     spares = [spare for spare in offer.spares if spare.generation in woken]
     own_layers = len(offer.layers or ())
     all_layers = own_layers + sum(len(spare.layers) for spare in spares)
     token_layers = (spare.kv_tokens * (own_layers + len(spare.layers)) for spare in spares)
     tokens = (min(token_layers) or offer.kv_tokens * own_layers // 2) // all_layers
-    return min(tokens, offer.kv_tokens or tokens)
+    limits = offer.kv_tokens, offer.awake_tokens if len(spares) > 1 else 0
+    return min([tokens, *filter(None, limits)])
 
 
 def _loaded(directory: Directory, digest: str) -> list[tuple[Member, LayerRange]]:

@@ -167,6 +167,8 @@ class ModelKv:
     def _divide(self) -> None:
         """Order the releases that the engines' use calls for, and grant the memory that is free."""
         spares = list(map(self._use, self._from_disk))
+        ranges = [spare.layers for spare in spares]
+        self._served.take_awake_tokens(max(1, self._shared.tokens_with(ranges)) if len(ranges) > 1 else 0)
         own_grant, grants = self._shared.divide(spares, self._held_bytes(), self._startup_bytes())
         wanted = dict(zip(self._from_disk, grants, strict=True))
         if (own := self._served.engine) is not None:

@@ -67,6 +67,7 @@ class ServedModel:
     # If set, new requests get at most this context length, because the KV cache shrinks for another model.
     context_limit: int = 0
     lasting_tokens: int = 0  # See `Offer.lasting_tokens`.
+    awake_tokens: int = 0  # See `Offer.awake_tokens`.
 
     @property
     def overflows(self) -> bool:
@@ -162,6 +163,12 @@ class ServedModel:
             self.held_context = tokens
             self.changed.emit()
 
+    def take_awake_tokens(self, tokens: int) -> None:
+        """Advertise the context that the node holds while all of its spares serve."""
+        if tokens != self.awake_tokens:
+            self.awake_tokens = tokens
+            self.changed.emit()
+
     def take_lasting_tokens(self, tokens: int) -> None:
         """Advertise the context that the engine holds while no spare borrows its memory."""
         if tokens != self.lasting_tokens:
@@ -229,6 +236,7 @@ class ServedModel:
                 layout=self.layout,
                 kv_tokens=max(1, min(info.kv_tokens, self.context_limit or spec.context)),
                 lasting_tokens=self.lasting_tokens if self.spares else 0,
+                awake_tokens=self.awake_tokens,
                 split_tokens=info.kv_tokens if splits else 0,
             ),
         )

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from meshd.chain.context import AnnouncedContext
+from meshd.chain.context import AnnouncedContext, context_after_failure
 from meshd.directory import Directory, Member
 from meshd.vocabulary import FIRST_SPARE_GENERATION, LayerRange, NodeStatus, Offer, Spare
 from tests.planning.specs import advert, node, spec
@@ -73,3 +73,19 @@ def test_a_request_that_is_too_long_for_a_sleeping_spare_learns_the_reason():
     announced = AnnouncedContext(lambda: 0)
     assert announced.shortage(survivor, spec(), 400, 0.0) is None
     assert "hold only 400 tokens" in announced.shortage(survivor, spec(), 401, 0.0).why
+
+
+def test_the_surviving_context_counts_the_worker_of_each_spare():
+    def after_failure(awake_tokens):
+        front, back = advert(1, 1000, (0, 20)), advert(2, 1000, (20, 30))
+        parts = enumerate((LayerRange(0, 10), LayerRange(10, 20)), FIRST_SPARE_GENERATION)
+        spares = tuple(Spare(layers, generation, kv_tokens=1500) for generation, layers in parts)
+        whole = (Spare(LayerRange(20, 30), FIRST_SPARE_GENERATION, kv_tokens=2048),)
+        adverts = (
+            replace(front, offers=(replace(front.offer, kv_tokens=2048, spares=whole),)),
+            replace(back, offers=(replace(back.offer, kv_tokens=2048, spares=spares, awake_tokens=awake_tokens),)),
+        )
+        members = [Member(each, admitted=True) for each in adverts]
+        return context_after_failure(Directory(node(1)).replace(members), spec().digest, 30, spec())[0]
+
+    assert (after_failure(0), after_failure(400)) == (1000, 400)

@@ -63,6 +63,27 @@ async def test_the_context_is_whole_until_the_disk_is_needed_and_again_afterward
 
 
 @virtual
+async def test_a_node_with_two_spares_advertises_the_context_that_it_has_once_both_serve(monkeypatch):
+    monkeypatch.setattr("meshd.inference.model_kv.disk_working_bytes", lambda _spec: kv_bytes_for(SPEC, BACK, 300))
+    served = ServedModel(LocalModel(SPEC), engine=HashEngine(SPEC, BACK))
+    spares = [HashEngine(SPEC, LayerRange(at, at + 2), disk_bytes_per_s=400 * MB) for at in (0, 2)]
+    memory = ModelKv(SPEC, served)
+    memory.resize(kv_bytes_for(SPEC, BACK, 2000))
+    async with trio.open_nursery() as nursery:
+        for spare in spares:
+            nursery.start_soon(memory.share_with, spare)
+        await trio.sleep(2 * REBALANCE_INTERVAL_S)
+        promised = served.offers()[0].awake_tokens
+        for spare in spares:
+            spare.stand_by(False)
+        await trio.sleep(2 * REBALANCE_INTERVAL_S)
+        assert promised == served.engine.info.kv_tokens == pytest.approx(700, abs=2)
+        for spare in spares:
+            await spare.aclose()
+    assert served.offers()[0].awake_tokens == 0
+
+
+@virtual
 async def test_a_copy_leaves_during_a_pass_from_the_disk_and_does_not_delay_it():
     spare = HashEngine(SPEC, FRONT, disk_bytes_per_s=400 * MB)
     await compute(spare, run("s", FRONT, 10))

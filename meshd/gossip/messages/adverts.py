@@ -133,6 +133,7 @@ class _Advert(Struct, omit_defaults=True):
     kv_tokens: Count = field(name="T", default=0)
     held_context: Count = field(name="hc", default=0)
     lasting_tokens: Count = field(name="lt", default=0)
+    awake_tokens: Count = field(name="at", default=0)
     split_tokens: Count = field(name="S", default=0)
     projector: _Word = field(name="p", default="")
     task: _Word = field(name="K", default="")
@@ -351,6 +352,7 @@ def _pack_offer(offer: Offer) -> _Advert:
         kv_tokens=offer.kv_tokens,
         held_context=offer.held_context,
         lasting_tokens=offer.lasting_tokens,
+        awake_tokens=offer.awake_tokens,
         split_tokens=offer.split_tokens,
         task=offer.task,
         projector=offer.projector,
@@ -397,6 +399,7 @@ def _offer(read: _Advert) -> Offer:
         kv_tokens=read.kv_tokens,
         held_context=read.held_context,
         lasting_tokens=read.lasting_tokens,
+        awake_tokens=read.awake_tokens,
         split_tokens=read.split_tokens,
         task=read.task,
         projector=read.projector,
