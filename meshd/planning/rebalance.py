@@ -205,7 +205,7 @@ class _View:
         return token_us(self.sizes.spec, [replace(self.mine, layers=new), *others]) > self._token_us
 
     def _leaves_to_smaller_cache(self, new: LayerRange) -> bool:
-        """Return whether the context would shrink by the margin, because the layers' other holders have less KV memory."""
+        """Return whether the context would shrink, because the layers' other holders have less KV memory."""
 
         def tokens(device: RoomDevice, layers: LayerRange) -> int:
             return device.kv_tokens or self.sizes.tokens(layers, device.capacity_mb)
@@ -214,7 +214,7 @@ class _View:
         theirs = [(d.layers, tokens(d, d.layers)) for d in self.others if d.layers and d.layers.end <= last]
         own = tokens(self.mine, self.old)
         before, after = (context_of([*theirs, (layers, own)], last) for layers in (self.old, new))
-        return after * (1.0 + self.settings.margin) < before
+        return after < before
 
     def fits(self, new: LayerRange) -> bool:
         """Return whether the range ``new`` fits on this device, and moving to it leaves no layer without a replica."""

@@ -51,6 +51,13 @@ def test_no_move_for_speed_leaves_layers_to_a_node_with_a_shorter_context() -> N
     assert move(slow, first, replace(middle, kv_tokens=100)) is None
 
 
+@pytest.mark.parametrize(("tokens", "moves"), [(2048, True), (1984, False)])
+def test_no_move_for_a_replica_shortens_the_context_even_slightly(tokens, moves):
+    ranges = {1: (0, 15), 2: (0, 15), 3: (0, 15), 4: (15, 30)}
+    mine, *twins, last = (replace(device(number, layers), kv_tokens=2048) for number, layers in ranges.items())
+    assert (move(mine, *(replace(twin, kv_tokens=tokens) for twin in twins), last) is not None) == moves
+
+
 def test_a_spare_replica_fills_a_gap_even_before_it_has_cooled() -> None:
     got = move(device(1, (0, 15)), device(2, (0, 15)), cooled=False)
     assert got is not None
