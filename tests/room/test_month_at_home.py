@@ -6,6 +6,7 @@ import pytest
 
 from benchmarks.network.month_at_home import NAME, a_trip, get
 from meshd.cli.chaos.netlab import lacking
+from tests.rooms import until
 
 pytestmark = [
     pytest.mark.daemon,
@@ -29,6 +30,7 @@ def test_a_laptop_is_told_of_a_new_public_address_and_with_a_name_needs_no_comma
         trip.use_dns_name()
         trip.new_public_address()
         trip.new_lease()
+        until(lambda: "former address" in get(trip.desk, "/admin/remote")["problem"], "the desk notices its new lease")
         trip.await_response()
         remote = get(trip.desk, "/admin/remote")
         assert (remote["address"], remote["by"]) == (f"{NAME}:8091", "upnp")
