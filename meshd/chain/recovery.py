@@ -64,6 +64,10 @@ class Replicas(Protocol):
         """Return whether the node of ``hop`` supports KV replication but is not yet known to have the hop's state."""
         ...
 
+    def copies_locally(self, source: Hop, target: Hop) -> bool:
+        """Return whether one node runs both hops, and copies the KV cache of ``source`` into the engine of ``target``."""
+        ...
+
     def stamp(self, node: NodeId) -> tuple[int, int] | None:
         """Return (epoch, generation), which changes when the node or its engine restarts."""
         ...
@@ -378,7 +382,8 @@ REPLICATION_WAIT_S: Final = 7.0
 """A request keeps running from disk for this long, if necessary, while its KV cache is sent to an in-memory replica.
 
 A long conversation waits for as long as recomputing it would take. Whatever has not arrived by then is recomputed, which
-also stalls the earlier stages if they have dropped their logged outputs.
+also stalls the earlier stages if they have dropped their logged outputs. A copy within one node has no such limit: it needs
+no link, so it is late only if the node is short of CPU time or memory, and recomputation would need more of both.
 """
 
 
@@ -541,9 +546,11 @@ class ReplacementPolicy:
             return None
         if self._memory_since is None:
             self._memory_since = now
-        awaits_copy = any(self._replicas.awaits_copy(hop) for hop in found.route if hop not in route)
+        awaited = [hop for hop in found.route if hop not in route and self._replicas.awaits_copy(hop)]
+        if any(self._replicas.copies_locally(source, target) for source in route for target in awaited):
+            return None
         wait_s = max(REPLICATION_WAIT_S, self._replicas.expected_s(found.route, tokens))
-        return None if awaits_copy and now < self._memory_since + wait_s else found
+        return None if awaited and now < self._memory_since + wait_s else found
 
     def _reroute(
         self,

@@ -1,6 +1,7 @@
 """Routing decisions for conversations that outgrow the boundary log."""
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -10,7 +11,7 @@ from meshd.chain.recovery import REPLICATION_WAIT_S, ReplacementPolicy
 from meshd.chain.routing.bandit import BanditPlanner
 from meshd.models.hash_model import HashModel
 from meshd.models.sizes.kv_budget import kv_bytes_for
-from meshd.vocabulary import FIRST_SPARE_GENERATION, Hop, LayerRange
+from meshd.vocabulary import FIRST_SPARE_GENERATION, Hop, LayerRange, Spare
 from tests.chain.routing.rooms import member, node, room
 
 FRONT = LayerRange(0, 15)
@@ -35,3 +36,28 @@ def test_a_move_from_disk_waits_for_its_kv_cache_as_long_as_recomputing_would_ta
     for now in (0.0, wait_s - 1):
         assert policy.into_memory(route, tokens, now, exactly=False) is None
     assert policy.into_memory(route, tokens, wait_s + 1, exactly=False).route[1].node_id == node(2)
+
+
+def move_within_a_node(spare_layout):
+    """Return the replicas and a function that looks for a move, on a node that has loaded the layers of its spare."""
+    whole = member(1, (0, 30))
+    spare = Spare(BACK, FIRST_SPARE_GENERATION, arith="a", layout=spare_layout)
+    offer = replace(whole.advert.offer, layout="paged", spares=(spare,))
+    directory = room(replace(whole, advert=replace(whole.advert, offers=(offer,))))
+    route = (Hop(node(1), FRONT, offer.generation), Hop(node(1), BACK, FIRST_SPARE_GENERATION))
+    replicas = DirectoryReplicas(BanditPlanner(), lambda: directory, offer.digest, route)
+    return replicas, partial(ReplacementPolicy(node(1), replicas).into_memory, route, 500, exactly=False)
+
+
+def test_a_move_within_one_node_waits_until_its_kv_cache_is_copied():
+    replicas, move = move_within_a_node("paged")
+    assert move(0.0) is None
+    assert move(100 * REPLICATION_WAIT_S) is None
+    replicas.stand_by(BACK, [(node(1), BACK)])
+    assert not any(hop.from_disk for hop in move(100 * REPLICATION_WAIT_S).route)
+
+
+def test_a_move_between_engines_with_different_kv_layouts_does_not_wait_for_ever():
+    _, move = move_within_a_node("other")
+    assert move(0.0) is None
+    assert not any(hop.from_disk for hop in move(REPLICATION_WAIT_S + 1).route)

@@ -229,6 +229,12 @@ class DirectoryReplicas:
         copied = [part for node, part in self._standbys if node == hop.node_id]
         return self.copies(hop.node_id) and bool(uncovered(copied, hop.layers))
 
+    def copies_locally(self, source: Hop, target: Hop) -> bool:
+        if not (source.from_disk and source.node_id == target.node_id and source.layers.overlaps(target.layers)):
+            return False
+        spare, replica = map(self._directory().stage, (source, target))
+        return bool(spare and replica and spare.advert.offer.layout == replica.advert.offer.layout)
+
     def has_spare(self, hop: Hop) -> bool:
         spare = self._directory().stage(hop) if hop.from_disk else None
         return spare is not None and spare.routable
