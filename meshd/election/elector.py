@@ -8,7 +8,8 @@ A range goes from claimed (gossiped for ``claim_s``) to loading to held; `task.p
 replica's promise to keep serving some layers. A move to another range also starts with a claim, and then:
 
 1. If both ranges fit in memory: load the new one, get a hold, and drop the old one.
-2. If they do not: get the hold, drop, and load. If the load fails, reload the old range.
+2. If they do not: get the hold, drop, and load. If the load fails, reload the old range. Long responses that would
+   lose their KV cache finish first, if spares let them.
 3. If the new range is inside the old one: get the hold, then "load", which only narrows the advertised range.
 
 The planner may repartition a model while it is incomplete. A node follows the new plan only if it must (`_must_leave`),
@@ -596,8 +597,19 @@ class Elector:
             if move is None or self._grants.forbids(move.leaves, now):
                 return self._give_up(now, self._rng.uniform(0.5, 2.0))
             task.move = move
+            if self._awaits_sessions(task):
+                task.due = now + self._settings.claim_s
+                return []
             return self._start_move(task, move, now)
         return self._recheck_claim(task, now)
+
+    def _awaits_sessions(self, task: ReplicaTask) -> bool:
+        """Return whether a reload must wait for running responses. Later ones do not count, or it could wait for ever."""
+        if self._loads_first(task) or self._in_place(task):
+            return False
+        exposed = self._around.exposed
+        task.awaited = exposed if task.awaited is None else task.awaited & exposed
+        return bool(task.awaited)
 
     def _recheck_claim(self, task: ReplicaTask, now: float) -> list[Effect]:
         if self._around.aside:

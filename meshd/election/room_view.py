@@ -15,7 +15,7 @@ from meshd.planning.assign import order
 from meshd.planning.layout import EMPTY, Layout, is_exclusive
 from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
-from meshd.vocabulary import LOAD_WAITING, Advert, LayerRange, Loading, NodeId
+from meshd.vocabulary import LOAD_WAITING, Advert, LayerRange, Loading, NodeId, SessionId
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +29,7 @@ class Surroundings:
     - ``wanted_back`` means that the owner's programs need the memory.
     - ``aside`` means that the device is remote and takes no layers (`planning.away.stands_aside`).
     - ``standalone`` replaces ``aside`` if the device has the whole model, which it keeps for its own requests.
+    - ``exposed`` lists the sessions that can finish without a pending move, but would lose their KV cache in its reload.
     """
 
     layout: Layout = EMPTY
@@ -40,6 +41,7 @@ class Surroundings:
     confined_to: tuple[LayerRange, ...] = ()
     aside: bool = False
     standalone: bool = False
+    exposed: frozenset[SessionId] = frozenset()
 
 
 NO_OTHER_MODELS: Final = Surroundings()

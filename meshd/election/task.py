@@ -7,7 +7,7 @@ from enum import StrEnum, auto
 from typing import Final
 
 from meshd.planning.rebalance import Move
-from meshd.vocabulary import LayerRange
+from meshd.vocabulary import LayerRange, SessionId
 
 
 class TaskPhase(StrEnum):
@@ -49,6 +49,8 @@ class ReplicaTask:
     renew_at: float = 0.0
     open_asks: set[int] = field(default_factory=set)
     tries: int = 0
+    # The move waits for these sessions to end. The set is None until the move is first due, and then only shrinks.
+    awaited: frozenset[SessionId] | None = None
 
     def enter(self, phase: TaskPhase, *, due: float) -> None:
         """Move the task to ``phase``, which times out at the time ``due``."""

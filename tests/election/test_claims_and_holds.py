@@ -15,7 +15,7 @@ from meshd.election.claims import Claim, ClaimBook, Grants, replicas_for_holds
 from meshd.election.effects import AnswerHold, AskHold, Drop, Effect, Load, SendClaim
 from meshd.election.elector import Elector
 from meshd.election.messages import HoldAnswer, HoldRequest
-from meshd.election.room_view import RoomView
+from meshd.election.room_view import RoomView, Surroundings
 from meshd.errors import BadFrame
 from meshd.links.interface import Message
 from meshd.vocabulary import Advert, LayerRange, Loading
@@ -177,6 +177,22 @@ def test_a_move_into_a_gap_is_withdrawn_once_a_peer_has_closed_it():
     play.now = play.elector.deadline()
     (withdrawn,) = play.elector.tick(play.now)
     assert (withdrawn.claim.layers, play.elector.held) == (None, HALF)
+
+
+def test_a_reload_waits_for_the_exposed_responses_that_ran_when_it_was_due():
+    play = spare()
+    adverts = tuple(advert(number, 200, (0, 15)) for number in (1, 2, 3))
+
+    def expose(*sessions):
+        around = Surroundings(exposed=frozenset(sessions))
+        play.elector.room(RoomView(adverts, frozenset(map(node, (1, 2, 3))), surroundings=around), play.now)
+
+    expose("first")
+    with pytest.raises(AssertionError, match="no AskHold"):
+        play.until(AskHold)
+    assert play.elector.taking[0] == OTHER
+    expose("later")
+    assert play.until(AskHold).request.layers == HALF
 
 
 def test_no_promise_no_move() -> None:

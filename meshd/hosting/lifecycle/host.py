@@ -18,6 +18,8 @@ from meshd.chain.context import best_route
 from meshd.chain.embeddings.service import EmbeddingService
 from meshd.chain.prefix_cache.disk_cache import DiskCache
 from meshd.chain.prefix_cache.service import ReuseService
+from meshd.chain.relay.hop import HopSession
+from meshd.chain.replication.sender import PROTECTED_LAG_TOKENS
 from meshd.chain.replication.service import CopyService
 from meshd.chain.replication.settings import CopySettings
 from meshd.chain.request import Finished, GenerationRequest, Observation, Observed, Started, Tokens
@@ -51,7 +53,7 @@ from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sizes.kv_budget import kv_type_of
 from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.planning.spare_plan import disks_have_all, spare_nodes
-from meshd.vocabulary import NodeId, Offer, Residence
+from meshd.vocabulary import NodeId, Offer, Residence, SessionId
 
 # When a model is unloaded, its running requests get this long to finish.
 DRAIN_S: Final = 10.0
@@ -160,6 +162,7 @@ class ModelHost:
             processor=processor,
             busy=self._busy,
             longer_than=self.chain.hops.longer_than,
+            long_sessions=self._long_sessions,
         )
         self.kv_resizes = KvResizes(served, log)
         self.roster.changed.subscribe(lambda _directory: self.kv_resizes.look())
@@ -320,10 +323,22 @@ class ModelHost:
     def _repartition_is_awaited(self) -> bool:
         """Return whether a session fits no route until this node has loaded its next range, and so cannot finish first."""
         election = self.serving.replica.election if self.serving.replica else None
-        if election is None or not election.elector.is_repartitioning or self.served.spec is None:
+        return election is not None and election.elector.is_repartitioning and self._is_route_too_short()
+
+    def _long_sessions(self) -> frozenset[SessionId]:
+        """Return the sessions whose KV cache in memory is costly to recompute, unless some session needs a longer route."""
+        hops = [] if self._is_route_too_short() else self._running_hops()
+        return frozenset(hop.session for hop in hops if hop.final > PROTECTED_LAG_TOKENS and not hop.stage.from_disk)
+
+    def _is_route_too_short(self) -> bool:
+        """Return whether a running session fits no route that the room has now."""
+        if self.served.spec is None:
             return False
         tokens, _ = best_route(self.roster.directory, self.served.spec)
-        return any(hop.reserved > tokens for hop in self.chain.hops if not self.chain.hops.orphaned(hop.session))
+        return any(hop.reserved > tokens for hop in self._running_hops())
+
+    def _running_hops(self) -> list[HopSession]:
+        return [hop for hop in self.chain.hops if not self.chain.hops.orphaned(hop.session)]
 
     def _scope_for(self, peer: NodeId) -> str:
         """Return the model digest with which to tag streams to ``peer``, or "" if the peer serves only this model."""

@@ -54,7 +54,8 @@ RETRY_S: Final = 10.0
 class ServingService:
     """Runs the tokenizer and the replica of the model ``local``, and publishes their state in ``served``.
 
-    Run it in a nursery. `Replica` describes ``busy`` and ``longer_than``.
+    Run it in a nursery. `Replica` describes ``busy`` and ``longer_than``. ``long_sessions`` returns the sessions that are
+    worth finishing before the layers are unloaded.
     """
 
     def __init__(
@@ -75,6 +76,7 @@ class ServingService:
         processor: Placement,
         busy: Callable[[], bool],
         longer_than: Callable[[int], set[SessionId]],
+        long_sessions: Callable[[], frozenset[SessionId]],
     ) -> None:
         self._roster = roster
         self._log = log
@@ -89,6 +91,7 @@ class ServingService:
         self._memory = memory
         self._busy = busy
         self._longer_than = longer_than
+        self._long_sessions = long_sessions
         self.served = served
         self._placement = processor  # The placement is the CPU until `run` has chosen the devices.
         self.integrity = IntegrityService(
@@ -231,10 +234,16 @@ class ServingService:
                 disk=self._disk,
                 busy=self._busy,
                 longer_than=self._longer_than,
+                exposed=self._exposed_sessions,
             )
             with self._memory.shared_with(replica):
                 self.served.changed.emit()
                 await self._elect(nursery, served, replica, placing)
+
+    def _exposed_sessions(self) -> frozenset[SessionId]:
+        """Return the long sessions that would lose their KV cache if this node reloaded its layers now."""
+        engine, spares = self.served.engine, self._spares
+        return self._long_sessions() if engine and spares and spares.lacks_cover(engine.info.layers) else frozenset()
 
     async def _check_architecture(self) -> None:
         if self._local.architecture:

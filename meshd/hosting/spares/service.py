@@ -207,12 +207,7 @@ class SpareService:
 
         Return None if the room does not need one, or if it cannot be started.
         """
-        directory, spec = self._roster.directory, self._local.spec
-        others = [member for member in directory.holders(spec.digest) if member.node_id != directory.self_id]
-        ranges = [*filter(None, (member.advert.offer.layers for member in others)), *spared(directory, spec.digest)]
-        is_needed = bool(missing(ranges, layers)) and not missing([*ranges, layers], spec.whole)
-        has_place = layers not in self._spares and len(self._spares) < MAX_SPARES
-        if not (is_needed and has_place and self._store.enabled):
+        if not (self._needs_cover(layers) and self._has_place(layers) and self._store.enabled):
             return None
         spare = _Spare(layers)
         await self._start_cover(spare)
@@ -220,7 +215,7 @@ class SpareService:
             return None
         # Give up if, while the engine was starting, the same layers were added as an on-disk fallback or the limit on
         # fallbacks was reached.
-        if layers in self._spares or len(self._spares) >= MAX_SPARES:
+        if not self._has_place(layers):
             await spare.engine.aclose()
             return None
         spare.stay_awake(SPARE_ANNOUNCE_S + HANDOVER_TIMEOUT_S)
@@ -228,6 +223,25 @@ class SpareService:
         self._stand_by(self._roster.directory)
         self._show()
         return spare.engine
+
+    def lacks_cover(self, layers: LayerRange) -> bool:
+        """Return whether a reload would need a temporary engine for ``layers``, and `cover` could not start one."""
+        can_start = self._has_place(layers) and not self._obstacle(layers) and self._has_memory_for_cover(layers)
+        return not can_start and self._needs_cover(layers)
+
+    def _needs_cover(self, layers: LayerRange) -> bool:
+        """Return whether the room can serve requests now, but could not without this node's ``layers`` in memory."""
+        directory, spec = self._roster.directory, self._local.spec
+        others = [member for member in directory.holders(spec.digest) if member.node_id != directory.self_id]
+        ranges = [*filter(None, (member.advert.offer.layers for member in others)), *spared(directory, spec.digest)]
+        return bool(missing(ranges, layers)) and not missing([*ranges, layers], spec.whole)
+
+    def _has_place(self, layers: LayerRange) -> bool:
+        return layers not in self._spares and len(self._spares) < MAX_SPARES
+
+    def _has_memory_for_cover(self, layers: LayerRange) -> bool:
+        # The reload itself may be what frees memory, so it waits only for the eviction of caches.
+        return self._memory_need(layers).size_bytes <= ledger().obtainable_bytes
 
     # --- decisions ----------------------------------------------------------------------------------------------------
 
@@ -438,14 +452,14 @@ class SpareService:
                 await self._start(spare, is_urgent=is_awaited)
         self._show()
 
-    def _memory_need(self, spare: _Spare) -> MemoryNeed:
+    def _memory_need(self, layers: LayerRange) -> MemoryNeed:
         spec = self._local.spec
-        return MemoryNeed(f"starting the spare of layers {spare.layers} of {spec.name}", disk_working_bytes(spec))
+        return MemoryNeed(f"starting the spare of layers {layers} of {spec.name}", disk_working_bytes(spec))
 
     async def _start(self, spare: _Spare, *, is_urgent: Callable[[], bool] = lambda: False) -> None:
         """Start and verify a spare's engine, once the machine has memory for it or the start ``is_urgent``."""
         try:
-            await ledger().wait_for(self._memory_need(spare), is_urgent=is_urgent)
+            await ledger().wait_for(self._memory_need(spare.layers), is_urgent=is_urgent)
         except Busy as error:
             self._failed(spare, error.message)
             return
@@ -457,8 +471,7 @@ class SpareService:
             self._emit(spare.layers, "ready", "are a spare on this node's disk")
 
     async def _start_cover(self, spare: _Spare) -> None:
-        # The reload itself may be what frees memory, so it waits only for the eviction of caches.
-        if self._memory_need(spare).size_bytes > ledger().obtainable_bytes:
+        if not self._has_memory_for_cover(spare.layers):
             self._emit_uncovered(spare, "the device has too little free memory")
             return
         bytes_per_s = 0.0

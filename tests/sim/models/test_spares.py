@@ -188,6 +188,18 @@ async def test_a_reload_starts_no_cover_without_memory_for_it(script):
     assert any("no spare while this node reloads: the device has too little" in line for line in script.room.trace)
 
 
+@story
+async def test_a_reload_without_a_cover_lets_a_long_chat_finish_first(script):
+    first, middle, last = await thirds(script)
+    middle.disk.bytes_per_s = 3000e6
+    await spared(script, first)
+    with short_of_memory():
+        await trio.sleep(10)
+        wish = await answer_during(script, first, middle.kill, tokens=300)
+        assert ways(wish) == [("reset", True)]
+        await script.until(lambda: (first.layers, last.layers) == (FRONT, BACK), 30)
+
+
 async def slowly(*arguments, from_disk=SlowLoader.from_disk):
     await trio.sleep(5.0)
     return await from_disk(*arguments)
