@@ -625,7 +625,8 @@ class HopTable:
     def _no_memory(self, job: Job, hop: HopSession, detail: str, now: float) -> list[Effect]:
         """Handle a forward pass or a restore that the engine refused for lack of memory.
 
-        If an abandoned or lower-priority session can be evicted, it is retried. Otherwise it waits or fails.
+        If an abandoned or lower-priority session can be evicted, it is retried. Otherwise it waits or fails. A long
+        session is swapped out first even if it seems abandoned, because a brief outage on its route looks the same.
         """
         state = self._sessions[job.session]
         waiting = {run.session for run in self._queue}
@@ -634,15 +635,16 @@ class HopTable:
             for session, other in self._sessions.items()
             if other is not state and (other.has_rows or (other.computing and session not in waiting))
         ]
-        if going := self._longest_silent(now, beside=state):
-            effects = self._forget(going)
-        elif not self._can_wait_its_turn(job, holders) and (
-            last := self._preemption_victim(job.session, state.rank, holders)
-        ):
-            if self._needs_swap_out(self._sessions[last]):
-                self._queue.add(job, state.rank)
-                return self._swap_out(last)
-            effects = [*self._preempt(last), Forget(last, self._sessions[last].computed())]
+        victim = silent = next(iter(self._longest_silent(now, beside=state)), None)
+        if not (silent or self._can_wait_its_turn(job, holders)):
+            victim = self._preemption_victim(job.session, state.rank, holders)
+        if victim and self._needs_swap_out(self._sessions[victim]):
+            self._queue.add(job, state.rank)
+            return self._swap_out(victim)
+        if silent:
+            effects = self._forget([silent])
+        elif victim:
+            effects = [*self._preempt(victim), Forget(victim, self._sessions[victim].computed())]
         elif holders and state.rank:
             return self._wait(job, hop, detail, now)
         elif isinstance(job, TakeOver):

@@ -611,6 +611,16 @@ def test_memory_of_abandoned_sessions_goes_to_a_run_that_was_refused() -> None:
     assert lost.why is LossReason.FULL
 
 
+def test_a_long_session_that_seems_abandoned_is_swapped_out_before_it_is_evicted():
+    table, full = hops(), RunFailed(LossReason.FULL)
+    table.is_swappable = lambda _hop: True
+    table.settle(compute(table.receive(STEP, A, 0.0)), Ran(rows=b"y" * 48), 0.0)
+    job = compute(table.receive(changed(STEP, session=other("c"), entry=C), A, 1.0))
+    assert table.settle(job, full, 2.0) == [SwapOut(SESSION)]
+    assert table.swapped_out(SESSION) == [job]
+    assert Forget(SESSION) in table.settle(job, full, 2.0)
+
+
 @pytest.mark.parametrize(("now", "is_evicted"), [(2.0, False), (5.0, True)])
 def test_a_session_is_not_abandoned_while_its_migration_is_prepared(now: float, is_evicted: bool) -> None:
     table = hops()
