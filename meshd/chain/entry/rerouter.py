@@ -20,6 +20,7 @@ from meshd.chain.messages import LossReason
 from meshd.chain.recovery import ReplacementPolicy, Replicas, Rerouted
 from meshd.chain.steps import Attempt, StepBuilder
 from meshd.errors import Busy, MeshdError, StageUnavailable
+from meshd.links.frame import clip
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 # A request waits this long for a node that has loaded the missing layers to pass verification by its peers.
@@ -96,6 +97,7 @@ class Rerouter:
         # This is True if a hop has reported since the last retry that it is only temporarily full.
         self._passing = False
         self._was_too_long = False  # This is True if no route had the memory for the pending token at the last try.
+        self._refusal = ""  # The last hop that was full gave this reason.
 
     # --- evidence -----------------------------------------------------------------------------------------------------
 
@@ -133,6 +135,10 @@ class Rerouter:
     def reconnected(self, now: float) -> None:
         """Record that messages may have been lost with a connection."""
         self.resend_at = now
+
+    def record_refusal(self, reason: str) -> None:
+        """Record why a hop is full, for the request's error."""
+        self._refusal = clip(reason)
 
     def record_temporary_shortage(self, now: float) -> None:
         """Record a hop's report that it is only temporarily full."""
@@ -300,4 +306,5 @@ class Rerouter:
             return StageUnavailable(list(missing), pending=pending)
         if self._steps.begun:
             return StageUnavailable(list(missing), why="no replica has the capacity to continue this response")
-        return Busy(f"no capacity for another session at layers {', '.join(map(str, missing))}")
+        cause = f" ({self._refusal})" if self._refusal else ""
+        return Busy(f"no capacity for another session at layers {', '.join(map(str, missing))}{cause}")

@@ -418,6 +418,8 @@ class Session:
             return []
         # Older releases do not say whether their engine is restarting, so a running response assumes that it is.
         is_restarting = lost.why is LossReason.STALE and (lost.passing or self._steps.begun)
+        if lost.why is LossReason.FULL:
+            self._rerouter.record_refusal(lost.detail)
         has_state = lost.ahead or self._caches.has_chat_on(hop)
         self._rerouter.await_memory(lost.node, is_awaited=lost.passing and has_state)
         if lost.why is LossReason.ENGINE or is_restarting:
