@@ -326,16 +326,24 @@ class ModelHost:
         return election is not None and election.elector.is_repartitioning and self._is_route_too_short()
 
     def _long_sessions(self) -> frozenset[SessionId]:
-        """Return the sessions whose KV cache in memory is costly to recompute, unless some session needs a longer route."""
-        hops = [] if self._is_route_too_short() else self._running_hops()
-        return frozenset(hop.session for hop in hops if hop.final > PROTECTED_LAG_TOKENS and not hop.stage.from_disk)
+        """Return the running sessions that have a long KV cache here, which may be their own or a replicated one.
+
+        The result is empty if the room has no route, or if some session needs a longer one.
+        """
+        if not self._route_tokens() or self._is_route_too_short():
+            return frozenset()
+        replicated = (each for each in self.copies.standby.catalog.values() if each.writers)
+        lengths = [(each.session, each.transcript.end) for each in replicated]
+        lengths += [(hop.session, hop.final) for hop in self._running_hops() if not hop.stage.from_disk]
+        return frozenset(session for session, tokens in lengths if tokens > PROTECTED_LAG_TOKENS)
 
     def _is_route_too_short(self) -> bool:
         """Return whether a running session fits no route that the room has now."""
-        if self.served.spec is None:
-            return False
-        tokens, _ = best_route(self.roster.directory, self.served.spec)
+        tokens = self._route_tokens()
         return any(hop.reserved > tokens for hop in self._running_hops())
+
+    def _route_tokens(self) -> int:
+        return best_route(self.roster.directory, self.served.spec)[0] if self.served.spec else 0
 
     def _running_hops(self) -> list[HopSession]:
         return [hop for hop in self.chain.hops if not self.chain.hops.orphaned(hop.session)]

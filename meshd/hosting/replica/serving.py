@@ -241,9 +241,17 @@ class ServingService:
                 await self._elect(nursery, served, replica, placing)
 
     def _exposed_sessions(self) -> frozenset[SessionId]:
-        """Return the long sessions that would lose their KV cache if this node reloaded its layers now."""
+        """Return the long sessions that would lose their KV cache if this node reloaded its layers now.
+
+        That happens if no spare can cover the reload. It also happens while a peer drains: the reload would interrupt
+        the migration, and the peer would be gone before the new engine had received the cache.
+        """
         engine, spares = self.served.engine, self._spares
-        return self._long_sessions() if engine and spares and spares.lacks_cover(engine.info.layers) else frozenset()
+        if engine is None or spares is None:
+            return frozenset()
+        peers = self._roster.directory.peers
+        may_migrate = any(peer.is_draining and peer.is_present for peer in peers)
+        return self._long_sessions() if may_migrate or spares.lacks_cover(engine.info.layers) else frozenset()
 
     async def _check_architecture(self) -> None:
         if self._local.architecture:

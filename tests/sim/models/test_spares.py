@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from meshd.background_policy import Activity
+from meshd.chain.recovery import ReplacementPolicy
 from meshd.hosting.spares import service
 from meshd.hosting.spares.spare_store import SpareStore
 from meshd.memory_ledger import WAIT_S
@@ -198,6 +199,24 @@ async def test_a_reload_without_a_cover_lets_a_long_chat_finish_first(script):
         wish = await answer_during(script, first, middle.kill, tokens=300)
         assert ways(wish) == [("reset", True)]
         await script.until(lambda: (first.layers, last.layers) == (FRONT, BACK), 30)
+
+
+@story
+async def test_no_survivor_reloads_while_a_long_chat_still_runs_on_a_draining_node(script):
+    first, middle, last = await thirds(script)
+    middle.disk.bytes_per_s = 3000e6
+    await spared(script, first)
+    before = first.layers, last.layers
+
+    async def drain():
+        await administer(middle, "drain")
+        await trio.sleep(10)
+        assert (first.layers, last.layers) == before
+
+    with mock.patch.object(ReplacementPolicy, "before", return_value=None):  # The chat cannot migrate.
+        wish = await answer_during(script, first, drain, tokens=600)
+    assert not ways(wish)
+    await script.until(lambda: (first.layers, last.layers) == (FRONT, BACK), 30)
 
 
 async def slowly(*arguments, from_disk=SlowLoader.from_disk):
