@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import threading
 from pathlib import Path
 
 import httpx
@@ -116,6 +117,7 @@ class Home(contextlib.ExitStack):
         self.devices = []
         self.released = []  # These devices run an older meshd.
         self._offline = []
+        self._cutting = threading.Lock()  # Two outages may end at once, and the stale rules must not be applied last.
 
     def build(self, memory_mb, codes, logs):
         """Create the devices without starting them. Their logs are copied into the folder ``logs`` at the end."""
@@ -162,4 +164,5 @@ class Home(contextlib.ExitStack):
         return [(one.number, other.number) for one in self.devices for other in self.devices if one is not other]
 
     def _cut_links(self):
-        self.lab.only_cut(link for link in self.links() if set(link) & set(self._offline))
+        with self._cutting:
+            self.lab.only_cut(link for link in self.links() if set(link) & set(self._offline))
