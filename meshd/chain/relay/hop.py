@@ -276,6 +276,11 @@ class HopSession:
         """The number of KV cache tokens that the latest step asked the engine to reserve."""
         return self._latest.reserve_tokens
 
+    @property
+    def last_attempt(self) -> int:
+        """The attempt that has last used this stage, or that has created it to prepare a migration."""
+        return self._latest.attempt
+
     def may_exceed(self, tokens: int) -> bool:
         """Return whether the session may grow beyond this many tokens."""
         return not 0 < self._latest.plan.max_length <= tokens

@@ -705,7 +705,7 @@ class HopTable:
         state = self._sessions.get(ask.session)
         for hop in state.hops.values() if state else ():
             spare = self.spares.get(hop.stage.generation)
-            if spare is not None and not spare.is_needed and hop.attempt < ask.attempt:
+            if spare is not None and not spare.is_needed and hop.last_attempt < ask.attempt:
                 hop.unused_since = min(hop.unused_since, now)
 
     def _vacate_unused_spares(self, before: float) -> list[Effect]:

@@ -134,6 +134,17 @@ def test_a_long_chat_gets_the_memory_of_a_spare_whose_session_waits_on_another_r
     assert (Vacate(SESSION, FIRST_SPARE_GENERATION) in effects) == is_vacated
 
 
+@pytest.mark.parametrize(("asking", "is_vacated"), [(1, False), (3, True)])
+def test_a_spare_keeps_a_prepared_migration_until_a_newer_attempt_passes_it_by(asking, is_vacated):
+    table = hops()
+    last = LayerRange(8, 12)
+    table.spares = {FIRST_SPARE_GENERATION: HeldLayers("d", last, FIRST_SPARE_GENERATION)}
+    on_disk = changed(STEP, route=(Hop(B, last, FIRST_SPARE_GENERATION),), origin=MIDDLE, prompt_len=9, emit=0)
+    table.receive(changed(on_disk, attempt=2, start=3, n=0, rows=b""), B, 0.0)
+    table.receive(Ask(SESSION, asking, 1), ENTRY, 0.1)
+    assert (Vacate(SESSION, FIRST_SPARE_GENERATION) in table.tick(0.2, is_low_on_memory=True)) == is_vacated
+
+
 def test_a_session_that_has_left_a_spare_frees_it_when_the_node_is_low_on_memory():
     table = hops()
     last = LayerRange(8, 12)
