@@ -11,7 +11,6 @@ raises ModelRefused if the llama.cpp build or the projector is unusable, and Cal
 from __future__ import annotations
 
 import ctypes
-import tempfile
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 from pathlib import Path
@@ -34,6 +33,7 @@ from meshd.models.formats.sidecars import PROJECTOR
 from meshd.models.gguf.image_input import image_embedding_scale, uses_mrope, why_no_images
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.writer import Part, write_gguf
+from meshd.system.scratch import scratch_file
 
 # An image of dynamic resolution becomes at most this many tokens. llama.cpp's limit for Qwen is 4,096 tokens, which
 # take minutes on a CPU.
@@ -174,6 +174,6 @@ def _placeholder_model(width: int, marks: Sequence[bytes], *, grid: bool) -> int
     parts = [Part(f"{tensor}.weight", gguf.GGMLQuantizationType.F16, shape, None) for tensor, shape in shapes.items()]
     options, devices = lib.llama_model_default_params(), (ctypes.c_void_p * 1)()
     options.devices, options.no_alloc, options.load_mode = ctypes.addressof(devices), True, 0
-    with tempfile.TemporaryDirectory() as folder:
-        write_gguf(Path(folder) / "stand-in.gguf", metadata, parts, lambda _part: None)
-        return load_model(Path(folder) / "stand-in.gguf", options)
+    with scratch_file("stand-in.gguf") as path:
+        write_gguf(path, metadata, parts, lambda _part: None)
+        return load_model(path, options)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import tempfile
 from array import array
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -16,6 +15,7 @@ from tokenizers import AddedToken
 from meshd import system
 from meshd.inference.llama_engine.library import Vocabulary
 from meshd.models.gguf.writer import write_gguf
+from meshd.system.scratch import scratch_file
 
 _SEPARATOR: Final = b"\xff"  # This byte separates the token texts in one joined buffer. It never occurs in UTF-8.
 
@@ -30,8 +30,7 @@ class LibraryTokenizer:
 
     def __init__(self, keys: dict[str, Any], splitter: str) -> None:
         self._splitter = splitter
-        with tempfile.TemporaryDirectory() as folder:
-            path = Path(folder) / "vocabulary.gguf"
+        with scratch_file("vocabulary.gguf") as path:
             special = self._write(keys, path)
             keys.clear()
             system.trim_heap()

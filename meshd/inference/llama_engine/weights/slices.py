@@ -48,6 +48,7 @@ from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.tensor_types import BLOCKS, TYPES
 from meshd.models.gguf.writer import Part, write_gguf
 from meshd.models.storage.store import SLICE_FILES, ModelStore
+from meshd.system.scratch import scratch_file
 from meshd.vocabulary import LayerRange
 
 # llama.cpp requires an embedding table, so a shard that does not need one gets a dummy with this many tokens.
@@ -77,8 +78,7 @@ class GgufSlice:
     @contextlib.contextmanager
     def outline(self) -> Iterator[Path]:
         """Yield a temporary sparse GGUF file that has the slice's header but no tensor data."""
-        with disk_errors(Path(tempfile.gettempdir())), tempfile.TemporaryDirectory() as folder:
-            path = Path(folder) / "outline.gguf"
+        with disk_errors(Path(tempfile.gettempdir())), scratch_file("outline.gguf") as path:
             write_gguf(path, self.metadata, [replace(part, pieces=None) for part in self.parts], lambda _part: None)
             yield path
 
