@@ -3,6 +3,7 @@
 import errno
 from contextlib import closing
 from random import Random
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -132,7 +133,8 @@ def test_chats_that_take_turns_get_the_logits_of_a_fresh_session(folder, monkeyp
 @pytest.mark.slow
 @pytest.mark.parametrize("folder", ["llama", "glm-5.2", "deepseek-v4-flash"], indirect=True)
 def test_a_full_cache_neither_enlarges_the_pool_nor_exceeds_the_budget(folder, monkeypatch):
-    monkeypatch.setattr(spill_file.tempfile, "TemporaryFile", lambda **_: pytest.fail("the disk was written"))
+    unusable = SimpleNamespace(TemporaryFile=lambda **_: pytest.fail("the disk was written"))
+    monkeypatch.setattr(spill_file, "tempfile", unusable)
     with loaded(folder, 4000) as stage:
         worker, budget = worker_of(stage), stage.memory.kv_bytes
         cells = pool_of(stage).cells
