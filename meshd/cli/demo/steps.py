@@ -206,8 +206,7 @@ class DemoRoom:
 
     def avoid_slow_node(self) -> None:
         """Slow the busiest node down, and check that the bandit notices and sends its traffic elsewhere."""
-        self._sample()
-        routes = self._routes()
+        routes = self._measured_routes()
         # Slowing the entry node would slow every route.
         slow = max((name for name in self._sizes_mb if name != self._entry), key=lambda name: _share(routes, name))
         if not (before := _share(routes, slow)):
@@ -233,6 +232,15 @@ class DemoRoom:
             raise _bug(f"the bandit has not noticed that {slow} is slow")
         if _share(routes, slow) > before / 2:
             raise _bug(f"the bandit still sends {_share(routes, slow):.0%} of the traffic to the slow node")
+
+    def _measured_routes(self) -> list[Route]:
+        """Return the routes once a measured one gets traffic. On a busy machine, the first request may not count."""
+        for _ in range(_MAX_SAMPLES):
+            self._sample()
+            routes = self._routes()
+            if any(_share(routes, name) for name in self._sizes_mb):
+                return routes
+        raise _bug(f"the bandit has measured no route in {_MAX_SAMPLES} requests")
 
     def _sample(self, route: Sequence[str] = ()) -> Response:
         with self.room.client(self._entry) as client:
