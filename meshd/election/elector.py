@@ -128,6 +128,12 @@ class Elector:
         return (self._task.layers, self._task.phase, self._task.progress) if self._task else None
 
     @property
+    def postponed(self) -> LayerRange | None:
+        """The layers that this node loads only once some long responses have finished, or None."""
+        task = self._task
+        return task.layers if task and task.phase is TaskPhase.CLAIMED and task.awaited else None
+
+    @property
     def state(self) -> ReplicaState:
         task = self._task
         if self.held is None:
@@ -607,8 +613,8 @@ class Elector:
         """Return whether a reload must wait for running responses. Later ones do not count, or it could wait for ever."""
         if self._loads_first(task) or self._in_place(task):
             return False
-        exposed = self._around.exposed
-        task.awaited = exposed if task.awaited is None else task.awaited & exposed
+        at_risk = self._around.at_risk
+        task.awaited = at_risk if task.awaited is None else task.awaited & at_risk
         return bool(task.awaited)
 
     def _recheck_claim(self, task: ReplicaTask, now: float) -> list[Effect]:

@@ -29,7 +29,7 @@ class Surroundings:
     - ``wanted_back`` means that the owner's programs need the memory.
     - ``aside`` means that the device is remote and takes no layers (`planning.away.stands_aside`).
     - ``standalone`` replaces ``aside`` if the device has the whole model, which it keeps for its own requests.
-    - ``exposed`` lists the sessions that can finish without a pending move, but would lose their KV cache in its reload.
+    - ``at_risk`` lists the sessions that can finish without a pending move, but would lose their KV cache in its reload.
     """
 
     layout: Layout = EMPTY
@@ -41,7 +41,7 @@ class Surroundings:
     confined_to: tuple[LayerRange, ...] = ()
     aside: bool = False
     standalone: bool = False
-    exposed: frozenset[SessionId] = frozenset()
+    at_risk: frozenset[SessionId] = frozenset()
 
 
 NO_OTHER_MODELS: Final = Surroundings()

@@ -107,6 +107,7 @@ class ElectionService:
         self._changed_range = trio.Event()
         self._shown = NO_REASON, self.elector.state, False
         self.claim: Loading | None = None
+        self.warnings: tuple[str, ...] = ()
         supervisor.report_to(self)
 
     @property
@@ -158,6 +159,14 @@ class ElectionService:
         if (shown := (self.reason, self.elector.state, self.elector.is_local_only)) != self._shown:
             self._shown = shown
             self.changed.emit()
+
+    def _show_postponement(self) -> None:
+        layers = self.elector.postponed
+        cause = "long responses finish first, because the reload would discard their KV cache"
+        warnings = (f"loading layers {layers} of {self._spec.name} is postponed: {cause}",) if layers else ()
+        if warnings and warnings != self.warnings:
+            self._log.emit("reload_postponed", level="warning", text=warnings[0], model=self._spec.name)
+        self.warnings = warnings
 
     async def serve_hold(self, peer: NodeId, message: Message, stream: Stream) -> None:
         """Respond to a peer's request to keep some layers loaded. Raises BadFrame if the request is malformed."""
@@ -233,6 +242,7 @@ class ElectionService:
                     self._answers[answer.ask_id] = answer
         if self.elector.taking is None:
             self._show_claim(None)  # The claimed range is now either loaded or abandoned.
+        self._show_postponement()
         self._show_state()
         self._remember_held()
         self._sleep.deadline = min(self._sleep.deadline, self.elector.deadline())

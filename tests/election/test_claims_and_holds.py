@@ -179,20 +179,21 @@ def test_a_move_into_a_gap_is_withdrawn_once_a_peer_has_closed_it():
     assert (withdrawn.claim.layers, play.elector.held) == (None, HALF)
 
 
-def test_a_reload_waits_for_the_exposed_responses_that_ran_when_it_was_due():
+def test_a_reload_waits_for_the_responses_at_risk_that_ran_when_it_was_due():
     play = spare()
     adverts = tuple(advert(number, 200, (0, 15)) for number in (1, 2, 3))
 
-    def expose(*sessions):
-        around = Surroundings(exposed=frozenset(sessions))
+    def put_at_risk(*sessions):
+        around = Surroundings(at_risk=frozenset(sessions))
         play.elector.room(RoomView(adverts, frozenset(map(node, (1, 2, 3))), surroundings=around), play.now)
 
-    expose("first")
+    put_at_risk("first")
     with pytest.raises(AssertionError, match="no AskHold"):
         play.until(AskHold)
-    assert play.elector.taking[0] == OTHER
-    expose("later")
+    assert play.elector.postponed == OTHER
+    put_at_risk("later")
     assert play.until(AskHold).request.layers == HALF
+    assert play.elector.postponed is None
 
 
 def test_no_promise_no_move() -> None:

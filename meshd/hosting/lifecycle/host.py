@@ -323,26 +323,28 @@ class ModelHost:
     def _repartition_is_awaited(self) -> bool:
         """Return whether a session fits no route until this node has loaded its next range, and so cannot finish first."""
         election = self.serving.replica.election if self.serving.replica else None
-        return election is not None and election.elector.is_repartitioning and self._is_route_too_short()
+        if election is None or not election.elector.is_repartitioning:
+            return False
+        return self._has_session_beyond(self._route_tokens())
 
     def _long_sessions(self) -> frozenset[SessionId]:
         """Return the running sessions that have a long KV cache here, which may be their own or a replicated one.
 
         The result is empty if the room has no route, or if some session needs a longer one.
         """
-        if not self._route_tokens() or self._is_route_too_short():
+        route_tokens = self._route_tokens()
+        if not route_tokens or self._has_session_beyond(route_tokens):
             return frozenset()
         replicated = (each for each in self.copies.standby.catalog.values() if each.writers)
         lengths = [(each.session, each.transcript.end) for each in replicated]
         lengths += [(hop.session, hop.final) for hop in self._running_hops() if not hop.stage.from_disk]
         return frozenset(session for session, tokens in lengths if tokens > PROTECTED_LAG_TOKENS)
 
-    def _is_route_too_short(self) -> bool:
-        """Return whether a running session fits no route that the room has now."""
-        tokens = self._route_tokens()
+    def _has_session_beyond(self, tokens: int) -> bool:
         return any(hop.reserved > tokens for hop in self._running_hops())
 
     def _route_tokens(self) -> int:
+        """Return the longest context of any route that the room has now."""
         return best_route(self.roster.directory, self.served.spec)[0] if self.served.spec else 0
 
     def _running_hops(self) -> list[HopSession]:

@@ -274,7 +274,7 @@ class Replica:
 
     The current engine, and any range that the node is about to load, are published in ``served``. ``busy`` returns
     whether requests are using the layers, and ``longer_than`` returns the sessions that may exceed a number of tokens.
-    ``exposed`` returns `Surroundings.exposed`.
+    ``sessions_at_risk`` returns `Surroundings.at_risk`.
     """
 
     def __init__(
@@ -291,10 +291,10 @@ class Replica:
         disk: DiskBudget,
         busy: Callable[[], bool],
         longer_than: Callable[[int], set[SessionId]],
-        exposed: Callable[[], frozenset[SessionId]],
+        sessions_at_risk: Callable[[], frozenset[SessionId]],
     ) -> None:
         self._longer_than = longer_than
-        self._exposed = exposed
+        self._sessions_at_risk = sessions_at_risk
         self._roster, self._log, self._links = roster, log, links
         self._config, self._local, self._served, self._memory, self._busy = config, local, served, memory, busy
         self.footprint = footprint_of(local)
@@ -543,7 +543,7 @@ class Replica:
             self._disk.confined_to,
             aside=is_unneeded and not has_whole_model,
             standalone=is_unneeded and has_whole_model,
-            exposed=self._exposed() if self.state is ReplicaState.MOVING else frozenset(),
+            at_risk=self._sessions_at_risk() if self.state is ReplicaState.MOVING else frozenset(),
         )
 
     def _show(self) -> None:

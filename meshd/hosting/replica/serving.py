@@ -182,8 +182,9 @@ class ServingService:
 
     @property
     def warnings(self) -> list[str]:
-        """Warnings that explain why this node keeps no on-disk fallback for layers that have only one replica."""
-        return self._spares.warnings if self._spares else []
+        """The reasons why this node keeps no spare of layers that have only one replica, or postpones a reload."""
+        election = self.replica.election if self.replica else None
+        return [*(self._spares.warnings if self._spares else ()), *(election.warnings if election else ())]
 
     def recheck_engine(self) -> None:
         """Check again for the model's engine, which may have been installed."""
@@ -234,13 +235,13 @@ class ServingService:
                 disk=self._disk,
                 busy=self._busy,
                 longer_than=self._longer_than,
-                exposed=self._exposed_sessions,
+                sessions_at_risk=self._sessions_at_risk,
             )
             with self._memory.shared_with(replica):
                 self.served.changed.emit()
                 await self._elect(nursery, served, replica, placing)
 
-    def _exposed_sessions(self) -> frozenset[SessionId]:
+    def _sessions_at_risk(self) -> frozenset[SessionId]:
         """Return the long sessions that would lose their KV cache if this node reloaded its layers now.
 
         That happens if no spare can cover the reload. It also happens while a peer drains: the reload would interrupt

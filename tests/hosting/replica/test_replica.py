@@ -81,7 +81,7 @@ class Survivor:
             disk=None,
             busy=bool,
             longer_than=set,
-            exposed=frozenset,
+            sessions_at_risk=frozenset,
         )
         self.replica.election = MagicMock()
         kv = self.replica.kv = MagicMock(total_bytes=100 * MB, kept_tokens=0)
