@@ -16,12 +16,12 @@ import re
 import struct
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 from typing import Final
 
 from meshd.inference.llama_engine import devices, location
 from meshd.system.python import module_command
+from meshd.system.scratch import scratch_file
 
 _LIMIT_S: Final = 120.0
 _GGUF_VERSION: Final = 3
@@ -86,8 +86,7 @@ def _library_knows(architecture: str) -> bool:
     llama = devices.shared_library("llama")
     llama.llama_log_set(callback, None)
     llama.llama_model_default_params.restype = _ModelOptions
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder, "empty.gguf")
+    with scratch_file("empty.gguf") as path:
         path.write_bytes(_empty_model(architecture))
         llama.llama_model_load_from_file(os.fsencode(path), llama.llama_model_default_params())
     llama.llama_log_set(None, None)
