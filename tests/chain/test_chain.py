@@ -449,7 +449,7 @@ def test_layers_that_others_have_no_room_for_are_not_said_to_be_nowhere() -> Non
             await room.add(2, LayerRange(6, 12), kv_bytes=64 * 6 * 100)
             await room.add(3, LayerRange(6, 12))
             room.kill(3)
-            with pytest.raises(Busy):
+            with pytest.raises(Busy, match=r"at layers 6\.\.12 \(.+\)"):
                 await room.ask(1, GenerationRequest(PROMPT, 200))
             room.kill(2)
             with pytest.raises(StageUnavailable):

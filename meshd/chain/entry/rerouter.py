@@ -20,7 +20,6 @@ from meshd.chain.messages import LossReason
 from meshd.chain.recovery import ReplacementPolicy, Replicas, Rerouted
 from meshd.chain.steps import Attempt, StepBuilder
 from meshd.errors import Busy, MeshdError, StageUnavailable
-from meshd.links.frame import clip
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 # A request waits this long for a node that has loaded the missing layers to pass verification by its peers.
@@ -138,7 +137,7 @@ class Rerouter:
 
     def record_refusal(self, reason: str) -> None:
         """Record why a hop is full, for the request's error."""
-        self._refusal = clip(reason)
+        self._refusal = reason
 
     def record_temporary_shortage(self, now: float) -> None:
         """Record a hop's report that it is only temporarily full."""
