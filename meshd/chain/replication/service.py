@@ -65,6 +65,7 @@ class CopyService:
         )
         self._spare_stepped = trio.Event()
         self._migrations: dict[Stream, CopyOffer] = {}  # These sessions are moving here from a peer's spare.
+        self._uncopied: set[SessionId] = set()  # A failed copy between two engines was reported for these sessions.
         self.standby = Standby(settings, self.counters, reclaim)
         self._has_had_peers = bool(roster.directory.peers)
         roster.changed.subscribe(self._note_peers)
@@ -240,11 +241,21 @@ class CopyService:
                 continue
             if not old.info.layout or old.info.layout != new.info.layout:
                 continue
-            with contextlib.suppress(MeshdError):  # If the transfer fails, the state is recomputed.
+            try:
                 await self._copy_part(old, new, hop, part)
-                if hop.stage.from_disk:
-                    others = (standby for standby in hop.standbys if not standby.layers.overlaps(part))
-                    hop.standbys = (*others, Hop(self._roster.self_id, part, new.info.generation))
+            except MeshdError as error:
+                self._report_failed_copy(hop, error)
+                continue
+            if hop.stage.from_disk:
+                others = (standby for standby in hop.standbys if not standby.layers.overlaps(part))
+                hop.standbys = (*others, Hop(self._roster.self_id, part, new.info.generation))
+
+    def _report_failed_copy(self, hop: HopSession, error: MeshdError) -> None:
+        """Warn once for each running session whose KV cache cannot be copied to another engine of this node."""
+        running = {each.session for each in self._hops}
+        if hop.session in running - self._uncopied:
+            self._log.emit("copy_failed", level="warning", session=hop.session, reason=error.message)
+        self._uncopied = (self._uncopied | {hop.session}) & running
 
     async def _copy_part(self, old: Engine, new: Engine, hop: HopSession, part: LayerRange) -> None:
         offer, final = CopyOffer(hop.session, part, hop.transcript), hop.final

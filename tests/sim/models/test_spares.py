@@ -8,6 +8,8 @@ import trio
 
 from meshd.background_policy import Activity
 from meshd.chain.recovery import ReplacementPolicy
+from meshd.chain.replication.service import CopyService
+from meshd.errors import Busy
 from meshd.hosting.spares import service
 from meshd.hosting.spares.spare_store import SpareStore
 from meshd.memory_ledger import WAIT_S
@@ -199,6 +201,8 @@ async def test_a_reload_without_a_cover_lets_a_long_chat_finish_first(script):
         wish = await answer_during(script, first, middle.kill, tokens=300)
         assert ways(wish) == [("reset", True)]
         await script.until(lambda: (first.layers, last.layers) == (FRONT, BACK), 30)
+    assert any("is postponed: long responses finish first" in line for line in script.room.trace)
+    assert not first.host.serving.warnings
 
 
 @story
@@ -235,6 +239,17 @@ async def test_survivors_reload_under_a_running_answer(script):
     assert wish.final is not None
     assert (first.layers, last.layers, on_disk(wish.final)) == (FRONT, BACK, [])
     assert max(each["replayed_tokens"] for each in wish.final["recoveries"]) <= 128
+
+
+@story
+async def test_a_copy_between_two_engines_of_a_node_that_keeps_failing_is_reported_once(script):
+    first, middle, last = await thirds(script)
+    await spared(script, first)
+    with mock.patch.object(CopyService, "_copy_part", side_effect=Busy("the disk is full")) as copy:
+        wish = await answer_during(script, first, middle.kill, tokens=400)
+    assert wish.final is not None
+    reports = [line for line in script.room.trace if "copy_failed" in line]
+    assert 0 < len(reports) <= len((first, last)) < copy.call_count
 
 
 @story
