@@ -424,7 +424,7 @@ class LlamaStage:
 
     def step(self, layers: LayerRange, items: Sequence[Item], *, logits: bool) -> list[Array]:
         self.memory.sequences.tidy()
-        self.memory.make_space_for_logs()
+        self.memory.fit_logs()
         for item in items:
             item.state.truncate(item.start)
             if item.state.overshot and item.state.have == item.start:

@@ -55,10 +55,16 @@ class LogStore:
     def __init__(self, row_bytes: int, max_bytes: int, folder: Path) -> None:
         self.width = row_bytes // np.dtype(np.float32).itemsize
         self._block_bytes = BLOCK_ROWS * row_bytes
-        self._max_blocks = max(1, max_bytes // self._block_bytes)
         self.file = SpillFile([folder], "hidden states")
         self._serials = itertools.count()
         self._in_ram = WeakValueDictionary[int, _Block]()  # The keys are serial numbers, so the oldest block is first.
+        self.limit(max_bytes)
+
+    def limit(self, max_bytes: int) -> None:
+        """Keep at most ``max_bytes`` in RAM from now on, but always one block."""
+        self._max_blocks = max(1, max_bytes // self._block_bytes)
+        while len(self._in_ram) > self._max_blocks:
+            self._evict()
 
     @property
     def ram_bytes(self) -> int:

@@ -32,6 +32,9 @@ class _Logging(Protocol):
     @property
     def log_bytes(self) -> int: ...
 
+    @property
+    def running_tokens(self) -> int: ...
+
 
 class KvMemory(ABC):
     """Keeps the KV caches of a stage's ``segments`` within a budget of ``kv_bytes``.
@@ -94,14 +97,25 @@ class KvMemory(ABC):
         """Return the extra RAM that a session of ``tokens`` on ``layers`` needs for logging its output hidden states.
 
         The cost of a KV cell normally includes them. The result is non-zero only if the stage holds the model's last
-        layer but the session stops before it.
+        layer but the session stops before it. Such a session must reach the stage's whole context too, so the rows that
+        the budget cannot hold beside its KV cache move to disk.
         """
         plan = self.plan
-        return min(tokens * plan.row_bytes, MAX_LOG_BYTES) if layers.end < plan.layers.end == plan.num_layers else 0
+        is_extra = layers.end < plan.layers.end == plan.num_layers
+        return min(tokens * plan.row_bytes, self._log_limit_bytes(tokens)) if is_extra else 0
+
+    def _log_limit_bytes(self, tokens: int) -> int:
+        """Return the RAM that the logs may take beside the KV cache of a session of ``tokens``."""
+        return min(MAX_LOG_BYTES, max(0, self.kv_bytes - self.charge_for(tokens)))
 
     def count_log(self, session: _Logging) -> None:
         """Count a session's logged output hidden states against the KV budget, for as long as the session exists."""
         self._sessions_with_logs.add(session)
+
+    def fit_logs(self) -> None:
+        """Keep the logged hidden states within the RAM that their sessions are charged for."""
+        longest = max((session.running_tokens for session in self._sessions_with_logs), default=0)
+        self.logs.limit(self._log_limit_bytes(longest) if longest else MAX_LOG_BYTES)
 
     @property
     @abstractmethod
@@ -154,10 +168,6 @@ class KvMemory(ABC):
 
     def shrink(self) -> None:
         """Shrink the pools that are mostly unused or over their limit. If that fails, they stay as they are."""
-        return
-
-    def make_space_for_logs(self) -> None:
-        """Keep the pools out of the memory of the hidden states that sessions log for failover."""
         return
 
 
@@ -213,7 +223,9 @@ class CellMemory(KvMemory):
             with suppress(Busy):
                 pool.shrink()
 
-    def make_space_for_logs(self) -> None:
+    def fit_logs(self) -> None:
+        """Also keep the pools out of the logs' memory."""
+        super().fit_logs()
         # Charging that memory to the sessions is not enough, because a pool does not shrink when a session finishes.
         cells = KV_CELL_GRANULARITY * -(-self._logs_bytes // (KV_CELL_GRANULARITY * self.cost.lasting_bytes))
         if cells != self._log_cells:

@@ -151,6 +151,11 @@ class LlamaState:
         """The RAM that the log takes outside the KV pool's budget, once the session has reached its reserved length."""
         return self._memory.extra_log_bytes(self.layers, max(self.have, self._wanted)) if self.have else 0
 
+    @property
+    def running_tokens(self) -> int:
+        """The length that the session has reserved or reached, or 0 once it has ended."""
+        return 0 if self.cached_at else max(self.have, self._wanted)
+
     def boundary(self, start: int, end: int) -> Array:
         """Return the hidden states ``[start, end)`` that were sent downstream. Raises NeedRows if any are missing."""
         if start >= self.have:

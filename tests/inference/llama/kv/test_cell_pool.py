@@ -107,7 +107,8 @@ def test_a_pool_that_has_filled_the_budget_gives_way_to_the_log_of_a_front_part(
     stage.expect(stage.layers, 2000)
     assert stage.pool_bytes > 0.99 * budget
     state = stage.state(front)
-    longest = most_tokens(state, budget)
+    log_row_bytes = stage.memory.plan.row_bytes
+    longest = max(n for n in range(2000) if stage.memory.charge_for(n) + n * log_row_bytes <= budget)
     state.reserve(longest)
     for start in range(0, longest, 64):
         rows = ids[start : min(start + 64, longest)]

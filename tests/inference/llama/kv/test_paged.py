@@ -109,6 +109,18 @@ def test_the_advertised_context_fits_and_unreserved_tokens_beyond_it_are_refused
         assert not blocks_of(stage)
 
 
+def test_a_session_on_the_first_layers_of_a_last_stage_reaches_the_advertised_context(tmp_path):
+    folder, front = tiny(tmp_path), LayerRange(0, 3)
+    budget = kv_bytes_for(read_manifest(folder).spec, WHOLE, 700)
+    with loaded(folder, budget) as stage:
+        tokens = most_tokens(stage.state(WHOLE), budget)
+        worker = Worker(stage, budget)
+        worker.step(front, 0, IDS[:tokens], prompt=tokens)
+        assert worker.sessions.ledger.total(Use.SESSION) <= budget
+        assert stage.memory.logs.ram_bytes <= BLOCK_TOKENS * stage.memory.plan.row_bytes
+        assert len(worker.sessions.get("s", front).state.boundary(0, tokens)) == tokens
+
+
 @pytest.mark.slow
 def test_a_full_cache_evicts_block_by_block_and_returns_the_memory(tmp_path):
     shape = {"architecture": "qwen3moe", "heads": 16, "kv_heads": 16, "key_width": 128, "value_width": 128}
