@@ -76,7 +76,12 @@ def context_after_failure(
         return min(_tokens_at(member, layers, spec), spec.context) if spec else member.advert.offer.kv_tokens
 
     tokens, nodes = _widest(directory, digest, num_layers, tokens_at)
-    return min([tokens, *(_widest(directory, digest, num_layers, tokens_at, node)[0] for node in nodes)]), tokens
+    return min([tokens, *(_widest(directory, digest, num_layers, tokens_at, {node})[0] for node in nodes)]), tokens
+
+
+def context_without(directory: Directory, digest: str, num_layers: int, lost: Collection[NodeId]) -> int:
+    """Return the longest chat that the other nodes and their spares hold, or 0 if they have no route or do not say."""
+    return _widest(directory, digest, num_layers, lambda member, _: member.advert.offer.kv_tokens, lost)[0]
 
 
 def _held_by_peers(directory: Directory, digest: str) -> int:
@@ -90,9 +95,9 @@ def _widest(
     digest: str,
     num_layers: int,
     tokens_at: Callable[[Member, LayerRange], int],
-    without: NodeId | None = None,
+    without: Collection[NodeId] = (),
 ) -> tuple[int, frozenset[NodeId]]:
-    loaded = [(member, layers) for member, layers in _loaded(directory, digest) if member.node_id != without]
+    loaded = [(member, layers) for member, layers in _loaded(directory, digest) if member.node_id not in without]
     holders = [(tokens_at(member, layers), member.node_id, layers) for member, layers in loaded]
     # Layers that no node has in memory can be run from disk by another node (a spare). Its context length is at most that
     # of the node's own layers.
@@ -100,12 +105,12 @@ def _widest(
         (spare, part)
         for gap in coverage.missing((layers for _, layers in loaded), LayerRange(0, max(num_layers, 1)))
         for spare in directory.spares(digest)
-        if spare.node_id != without and spare.advert.offer.layers and (part := spare.advert.offer.layers.within(gap))
+        if spare.node_id not in without and (on_disk := spare.advert.offer.layers) and (part := on_disk.within(gap))
     ]
     for spare, part in needed:
         offer = directory.members[spare.node_id].advert.offer
         woken = {each.advert.offer.generation for each, _ in needed if each.node_id == spare.node_id}
-        tokens = _tokens_now(offer, woken) if without is None else _tokens_once_awake(offer, woken)
+        tokens = _tokens_once_awake(offer, woken) if without else _tokens_now(offer, woken)
         holders.append((tokens, spare.node_id, part))
     missing, nodes = set(range(num_layers)), set()
     for tokens, node, layers in sorted(holders, reverse=True):

@@ -68,6 +68,10 @@ class Replicas(Protocol):
         """Return whether one node runs both hops, and copies the KV cache of ``source`` into the engine of ``target``."""
         ...
 
+    def context_without(self, lost: Collection[NodeId], num_layers: int) -> int:
+        """Return the longest chat that the other nodes hold, or 0 if that is not known."""
+        ...
+
     def stamp(self, node: NodeId) -> tuple[int, int] | None:
         """Return (epoch, generation), which changes when the node or its engine restarts."""
         ...

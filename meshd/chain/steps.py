@@ -241,6 +241,7 @@ class StepBuilder:
         self.guided: dict[Hop, int] = {}
         # If this is True, later attempts ask stages that are out of memory to queue their steps (`Plan.queues`).
         self.queues = False
+        self.context_limits: set[int] = set()  # The nodes that were left at each failover held this many tokens.
         # This priority decides which request waits or is preempted when a stage runs out of memory.
         self._rank = request.rank
         self._seq = 0  # This is the sequence number of the latest step.
@@ -457,10 +458,13 @@ class StepBuilder:
     def _reserve(self, end: int) -> int:
         """Return the number of KV cache tokens to reserve.
 
-        This is the current length plus up to a few hundred tokens, but never more than the request can use.
+        This is the current length plus up to a few hundred tokens, but never more than the request can use. After a
+        failover, the headroom ends at the survivors' context, which would otherwise refuse a chat that still fits.
         """
-        grown = max(1, -(-(max(end, len(self.ids)) - self.prompt_len) // RESERVE_TOKENS)) * RESERVE_TOKENS
-        return self.prompt_len + min(self._max_tokens, grown)
+        length = max(end, len(self.ids))
+        grown = max(1, -(-(length - self.prompt_len) // RESERVE_TOKENS)) * RESERVE_TOKENS
+        fitting = [limit for limit in self.context_limits if limit >= length]
+        return min([self.prompt_len + min(self._max_tokens, grown), *fitting])
 
 
 def scored_rows(alternatives: int | None) -> int:

@@ -1,6 +1,7 @@
 """When memory or places are short, requests wait in a fair order, and an answer that has begun finishes."""
 
 import random
+from functools import partial
 
 import pytest
 import trio
@@ -168,8 +169,8 @@ def test_the_context_is_what_the_smallest_stage_of_the_best_route_holds():
     run(main)
 
 
-@pytest.mark.parametrize("tokens", [400, 100])
-def test_a_response_that_loses_its_memory_ends_with_an_error(tokens):
+@pytest.mark.parametrize(("tokens", "generated"), [(400, 381), (100, 257)])
+def test_a_response_that_loses_its_memory_ends_with_an_error(tokens, generated):
     async def main():
         async with open_room() as room:
             node = await room.add(1, WHOLE, kv_bytes=holding(1000, WHOLE))
@@ -180,7 +181,30 @@ def test_a_response_that_loses_its_memory_ends_with_an_error(tokens):
             out = Outcome()
             with pytest.raises(StageUnavailable, match=f"only {tokens} tokens"):
                 await room.ask(1, GenerationRequest(prompt_of(1, 20), 900), on_token=room.at(10, share, 0), outcome=out)
-            assert out.tokens == reference(prompt_of(1, 20), 256 + 1, LAYERS)
+            assert out.tokens == reference(prompt_of(1, 20), generated, LAYERS)
+
+    run(main)
+
+
+@pytest.mark.parametrize("in_prefill", [False, True])
+def test_a_chat_that_ends_within_the_survivors_context_finishes_whatever_its_max_tokens(in_prefill):
+    prompt = prompt_of(1, 400)
+    expected = reference(prompt, 60, LAYERS)
+    expected = expected[: expected.index(expected[-1]) + 1]
+
+    async def main():
+        async with open_room() as room, trio.open_nursery() as nursery:
+            await room.add(1, WHOLE, kv_bytes=holding(500, WHOLE), step_ms=400.0)
+            large = await room.add(2, WHOLE, kv_bytes=holding(2000, WHOLE), step_ms=100.0)
+            out = Outcome()
+            request = GenerationRequest(prompt, 1500, eos_ids=frozenset(expected[-1:]))
+            nursery.start_soon(partial(room.ask, 1, request, outcome=out))
+            while not any(hop.have >= (128 if in_prefill else 410) for hop in large.service.hops):
+                await trio.sleep(0.01)
+            await trio.sleep(0.02)
+            assert bool(out.tokens) != in_prefill
+            room.kill(2)
+        assert out.tokens == expected
 
     run(main)
 

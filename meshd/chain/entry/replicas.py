@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import Final
 
+from meshd.chain.context import context_without
 from meshd.chain.routing.cost import least_step_s
 from meshd.chain.routing.planner import Planner
 from meshd.directory import Directory, Member
@@ -234,6 +235,9 @@ class DirectoryReplicas:
             return False
         spare, replica = map(self._directory().stage, (source, target))
         return bool(spare and replica and spare.advert.offer.layout == replica.advert.offer.layout)
+
+    def context_without(self, lost: Collection[NodeId], num_layers: int) -> int:
+        return context_without(self._directory(), self._digest, num_layers, lost)
 
     def has_spare(self, hop: Hop) -> bool:
         spare = self._directory().stage(hop) if hop.from_disk else None

@@ -96,6 +96,7 @@ class Rerouter:
         # This is True if a hop has reported since the last retry that it is only temporarily full.
         self._passing = False
         self._was_too_long = False  # This is True if no route had the memory for the pending token at the last try.
+        self._has_prefilled = False  # This is True once a chunk of the prompt has passed the whole route.
         self._refusal = ""  # The last hop that was full gave this reason.
 
     # --- evidence -----------------------------------------------------------------------------------------------------
@@ -154,6 +155,7 @@ class Rerouter:
 
         Without the reset, a long prefill could run out of replicas although each had dropped out only once.
         """
+        self._has_prefilled = True
         self._replacements.record_success(attempt.nodes)
         self._reloads.record_success(now)
         self.hiccups.record_success(attempt.route, attempt.swaps, position, with_token=False)
@@ -180,7 +182,17 @@ class Rerouter:
 
     def around(self, route: Route, bad: frozenset[NodeId], why: LossReason, reporter: NodeId, now: float) -> Rerouted:
         """Return ``route`` with the ``bad`` nodes replaced. If that is impossible, the result lists the missing layers."""
+        self._fit_survivors(bad, _REASONS[why])
         return self._replacements.around(route, bad, _REASONS[why], reporter, now)
+
+    def _fit_survivors(self, bad: Collection[NodeId], reason: str) -> None:
+        """Keep the request's reservation within the context of the nodes that are left, which include full ones.
+
+        A request that has computed nothing keeps its headroom, because an error at once is better than one midway.
+        """
+        if self._has_prefilled or self._steps.begun:
+            lost = () if reason == "full" else bad
+            self._steps.context_limits.add(self._replicas.context_without(lost, self._steps.num_layers))
 
     def beside(
         self, route: Route, slow: set[NodeId], reason: str, now: float, *, spares: bool = False
@@ -190,6 +202,8 @@ class Rerouter:
         Nodes that are avoided for being unresponsive are monitored, so that they can be used again when they return.
         """
         found = self._replacements.beside(route, slow, reason, now, spares=spares)
+        if found:
+            self._fit_survivors({swap.source for swap in found.swaps}, reason)
         for swap in found.swaps if found and reason == "silent" else ():
             self.hiccups.lost(swap.source, now, is_peer_reported=False, was_silent=True)
         return found
@@ -244,6 +258,7 @@ class Rerouter:
         if self._reloads.has_advanced():
             self._clock.reset_stall_timer(now)
         self._replacements.allow_retry_of_full()
+        self._fit_survivors(stuck.bad, stuck.reason)
         found = self._replacements.around(route, stuck.bad, stuck.reason, self._self, now)
         if not found.missing:
             return found

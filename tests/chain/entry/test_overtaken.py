@@ -52,6 +52,9 @@ class Holders:
     def stamp(self, node: NodeId) -> tuple[int, int] | None:
         return 1, 1
 
+    def context_without(self, lost, num_layers):
+        return 0
+
     def draining(self, node: NodeId) -> bool:
         return False
 
