@@ -199,8 +199,9 @@ def test_a_chat_that_ends_within_the_survivors_context_finishes_whatever_its_max
             out = Outcome()
             request = GenerationRequest(prompt, 1500, eos_ids=frozenset(expected[-1:]))
             nursery.start_soon(partial(room.ask, 1, request, outcome=out))
-            while not any(hop.have >= (128 if in_prefill else 410) for hop in large.service.hops):
-                await trio.sleep(0.01)
+            with trio.fail_after(60):
+                while not any(hop.have >= (128 if in_prefill else 410) for hop in large.service.hops):
+                    await trio.sleep(0.01)
             await trio.sleep(0.02)
             assert bool(out.tokens) != in_prefill
             room.kill(2)
