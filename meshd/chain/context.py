@@ -9,7 +9,7 @@ does no I/O, and times are monotonic seconds.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -17,11 +17,19 @@ from typing import Final
 from meshd.chain.routing.offline_holders import describe_gone, gone_holders, remedy
 from meshd.directory import Directory, Member
 from meshd.models.dtypes import GGUF
-from meshd.models.sizes.kv_budget import kv_bytes_for, kv_type_of, tokens_held, with_kv_type
+from meshd.models.sizes.kv_budget import (
+    RESERVED_CELLS,
+    aligned_cells,
+    kv_bytes_for,
+    kv_type_of,
+    token_bytes,
+    tokens_held,
+    with_kv_type,
+)
 from meshd.planning.node_memory import legacy_context_limit
 from meshd.reconnect import RECONNECT_TIMEOUT_S
 from meshd.status import coverage
-from meshd.vocabulary import Q8, LayerRange, ModelSpec, NodeId, Offer
+from meshd.vocabulary import Q8, LayerRange, ModelSpec, NodeId, Offer, Spare
 
 # A context below this many tokens counts as short, because it is too small for documents and coding agents.
 SHORT_CONTEXT_TOKENS: Final = 32_768
@@ -59,8 +67,7 @@ def context_with_q8(directory: Directory, spec: ModelSpec) -> int:
 def advertised_context(directory: Directory, digest: str, num_layers: int) -> int:
     """Return the best route's context length for a model that this node does not serve, or 0 if none is advertised."""
     directory = directory.focused(digest)
-    tokens = _widest(directory, digest, num_layers, lambda member, _: member.advert.offer.kv_tokens)[0]
-    return max(tokens, _held_by_peers(directory, digest))
+    return max(context_without(directory, digest, num_layers, (), None), _held_by_peers(directory, digest))
 
 
 def context_after_failure(
@@ -76,12 +83,19 @@ def context_after_failure(
         return min(_tokens_at(member, layers, spec), spec.context) if spec else member.advert.offer.kv_tokens
 
     tokens, nodes = _widest(directory, digest, num_layers, tokens_at)
-    return min([tokens, *(_widest(directory, digest, num_layers, tokens_at, {node})[0] for node in nodes)]), tokens
+    surviving = (_widest(directory, digest, num_layers, tokens_at, without={node}, spec=spec)[0] for node in nodes)
+    return min([tokens, *surviving]), tokens
 
 
-def context_without(directory: Directory, digest: str, num_layers: int, lost: Collection[NodeId]) -> int:
+def context_without(
+    directory: Directory, digest: str, num_layers: int, lost: Collection[NodeId], spec: ModelSpec | None
+) -> int:
     """Return the longest chat that the other nodes and their spares hold, or 0 if they have no route or do not say."""
-    return _widest(directory, digest, num_layers, lambda member, _: member.advert.offer.kv_tokens, lost)[0]
+    return _widest(directory, digest, num_layers, _advertised_tokens, without=lost, spec=spec)[0]
+
+
+def _advertised_tokens(member: Member, _layers: LayerRange) -> int:
+    return member.advert.offer.kv_tokens
 
 
 def _held_by_peers(directory: Directory, digest: str) -> int:
@@ -95,7 +109,9 @@ def _widest(
     digest: str,
     num_layers: int,
     tokens_at: Callable[[Member, LayerRange], int],
+    *,
     without: Collection[NodeId] = (),
+    spec: ModelSpec | None = None,
 ) -> tuple[int, frozenset[NodeId]]:
     loaded = [(member, layers) for member, layers in _loaded(directory, digest) if member.node_id not in without]
     holders = [(tokens_at(member, layers), member.node_id, layers) for member, layers in loaded]
@@ -110,7 +126,7 @@ def _widest(
     for spare, part in needed:
         offer = directory.members[spare.node_id].advert.offer
         woken = {each.advert.offer.generation for each, _ in needed if each.node_id == spare.node_id}
-        tokens = _tokens_once_awake(offer, woken) if without else _tokens_now(offer, woken)
+        tokens = _tokens_once_awake(offer, woken, spec) if without else _tokens_now(offer, woken)
         holders.append((tokens, spare.node_id, part))
     missing, nodes = set(range(num_layers)), set()
     for tokens, node, layers in sorted(holders, reverse=True):
@@ -128,19 +144,32 @@ def _tokens_now(offer: Offer, serving: Collection[int]) -> int:
     return min([offer.kv_tokens, *filter(None, limits)])
 
 
-def _tokens_once_awake(offer: Offer, woken: Collection[int]) -> int:
+def _tokens_once_awake(offer: Offer, woken: Collection[int], spec: ModelSpec | None) -> int:
     """Return a node's context length once its spares with the generations in ``woken`` serve.
 
-    A spare advertises the length that it would have alone. Older releases advertise none, and keep at least half of the
-    memory for sessions. Several spares hold less than their layers suggest, because each has a worker of its own.
+    A spare advertises the length that it would have alone. Several spares hold less than their layers suggest, because
+    each has a worker of its own.
     """
     spares = [spare for spare in offer.spares if spare.generation in woken]
     own_layers = len(offer.layers or ())
     all_layers = own_layers + sum(len(spare.layers) for spare in spares)
     token_layers = (spare.kv_tokens * (own_layers + len(spare.layers)) for spare in spares)
-    tokens = (min(token_layers) or offer.kv_tokens * own_layers // 2) // all_layers
+    tokens = min(token_layers) // all_layers or _legacy_tokens_once_awake(offer, spares, spec)
     limits = offer.kv_tokens, offer.awake_tokens if len(spares) > 1 else 0
     return min([tokens, *filter(None, limits)])
+
+
+def _legacy_tokens_once_awake(offer: Offer, spares: Sequence[Spare], spec: ModelSpec | None) -> int:
+    """Return a lower bound on the context length of an older release, whose ``spares`` advertise none.
+
+    Its engines share at least half of its KV memory, and each has reserved cells. Without a ``spec``, the bound omits
+    the spares' boundary logs.
+    """
+    cost: Callable[[LayerRange], int] = partial(token_bytes, spec) if spec else len
+    own_cost = cost(offer.layers) if offer.layers else 0
+    all_costs = own_cost + sum(cost(spare.layers) for spare in spares)
+    cells = aligned_cells((offer.kv_tokens + RESERVED_CELLS) * own_cost // 2 // all_costs)
+    return max(0, cells - RESERVED_CELLS)
 
 
 def _loaded(directory: Directory, digest: str) -> list[tuple[Member, LayerRange]]:

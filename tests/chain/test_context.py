@@ -2,9 +2,12 @@
 
 from dataclasses import replace
 
-from meshd.chain.context import AnnouncedContext, context_after_failure
+import pytest
+
+from meshd.chain.context import AnnouncedContext, context_after_failure, context_without
 from meshd.directory import Directory, Member
-from meshd.vocabulary import FIRST_SPARE_GENERATION, LayerRange, NodeStatus, Offer, Spare
+from meshd.models.sizes.kv_budget import kv_bytes_for, tokens_held
+from meshd.vocabulary import FIRST_SPARE_GENERATION, MB, LayerRange, NodeStatus, Offer, Spare
 from tests.planning.specs import advert, node, spec
 
 OTHER = Offer("other", "e", "bf16", num_layers=1, layers=LayerRange(0, 1))
@@ -89,3 +92,17 @@ def test_the_surviving_context_counts_the_worker_of_each_spare():
         return context_after_failure(Directory(node(1)).replace(members), spec().digest, 30, spec())[0]
 
     assert (after_failure(0), after_failure(400)) == (1000, 400)
+
+
+@pytest.mark.parametrize("kv_mb", [20, 60, 150])
+def test_an_older_standby_holds_the_surviving_context_with_half_of_its_kv_memory(kv_mb):
+    model = replace(spec(), dtype="Q8_0", context=1 << 20)
+    on_disk, own = LayerRange(0, 20), LayerRange(20, 30)
+    older = advert(1, 1000, (20, 30))
+    spares = (Spare(on_disk, FIRST_SPARE_GENERATION),)
+    offer = replace(older.offer, kv_tokens=tokens_held(model, own, kv_mb * MB), spares=spares)
+    adverts = replace(older, offers=(offer,)), advert(2, 1000, (0, 20))
+    directory = Directory(node(1)).replace([Member(each, admitted=True) for each in adverts])
+    tokens = context_without(directory, model.digest, 30, {node(2)}, model)
+    needed_mb = sum(kv_bytes_for(model, layers, tokens) for layers in (own, on_disk)) / MB
+    assert 0.4 * kv_mb < needed_mb <= 0.5 * kv_mb

@@ -524,6 +524,7 @@ class Entry:
                 answers=bool(request.answers),
                 pictures=bool(request.pictures),
                 row_bytes=activation_bytes(spec),
+                spec=spec,
             ),
             now=began,
             speculation=Speculation(

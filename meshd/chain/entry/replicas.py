@@ -158,8 +158,10 @@ class DirectoryReplicas:
         answers: bool = False,
         pictures: bool = False,
         row_bytes: int = 0,
+        spec: ModelSpec | None = None,
     ) -> None:
         self._row_bytes = row_bytes
+        self._spec = spec
         self._guided, self._answers, self._images = guided, answers, pictures
         self._planner = planner
         self._directory = directory
@@ -237,7 +239,7 @@ class DirectoryReplicas:
         return bool(spare and replica and spare.advert.offer.layout == replica.advert.offer.layout)
 
     def context_without(self, lost: Collection[NodeId], num_layers: int) -> int:
-        return context_without(self._directory(), self._digest, num_layers, lost)
+        return context_without(self._directory(), self._digest, num_layers, lost, self._spec)
 
     def has_spare(self, hop: Hop) -> bool:
         spare = self._directory().stage(hop) if hop.from_disk else None

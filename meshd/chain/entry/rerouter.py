@@ -182,10 +182,10 @@ class Rerouter:
 
     def around(self, route: Route, bad: frozenset[NodeId], why: LossReason, reporter: NodeId, now: float) -> Rerouted:
         """Return ``route`` with the ``bad`` nodes replaced. If that is impossible, the result lists the missing layers."""
-        self._fit_survivors(bad, _REASONS[why])
+        self._limit_reservation(bad, _REASONS[why])
         return self._replacements.around(route, bad, _REASONS[why], reporter, now)
 
-    def _fit_survivors(self, bad: Collection[NodeId], reason: str) -> None:
+    def _limit_reservation(self, bad: Collection[NodeId], reason: str) -> None:
         """Keep the request's reservation within the context of the nodes that are left, which include full ones.
 
         A request that has computed nothing keeps its headroom, because an error at once is better than one midway.
@@ -203,7 +203,7 @@ class Rerouter:
         """
         found = self._replacements.beside(route, slow, reason, now, spares=spares)
         if found:
-            self._fit_survivors({swap.source for swap in found.swaps}, reason)
+            self._limit_reservation({swap.source for swap in found.swaps}, reason)
         for swap in found.swaps if found and reason == "silent" else ():
             self.hiccups.lost(swap.source, now, is_peer_reported=False, was_silent=True)
         return found
@@ -258,7 +258,7 @@ class Rerouter:
         if self._reloads.has_advanced():
             self._clock.reset_stall_timer(now)
         self._replacements.allow_retry_of_full()
-        self._fit_survivors(stuck.bad, stuck.reason)
+        self._limit_reservation(stuck.bad, stuck.reason)
         found = self._replacements.around(route, stuck.bad, stuck.reason, self._self, now)
         if not found.missing:
             return found

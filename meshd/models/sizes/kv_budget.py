@@ -173,7 +173,12 @@ class TokenCost:
         cells = max(kv_bytes // (self.lasting_bytes + self.window_bytes), beyond_window, 0)
         if cells * self.log_bytes > MAX_LOG_BYTES:
             return self._with_log(0).cells_in(kv_bytes - MAX_LOG_BYTES)
-        return cells if cells < _SMALL_POOL else cells - cells % _POOL_ALIGNMENT
+        return aligned_cells(cells)
+
+
+def aligned_cells(cells: int) -> int:
+    """Return the size of the largest KV pool with at most ``cells`` cells."""
+    return cells if cells < _SMALL_POOL else cells - cells % _POOL_ALIGNMENT
 
 
 def token_bytes(spec: ModelSpec, layers: LayerRange) -> int:
