@@ -12,7 +12,7 @@ from meshd.errors import Busy, NeedRows
 from meshd.inference.engine import BeginCopy, StorePiece
 from meshd.inference.prefix import Prefix, prompt_prefix
 from meshd.inference.schedule import Schedule
-from meshd.inference.worker.kv.ledger import CACHED, COPIES, LIVE_CHAT_TTL_S, LIVE_CHATS, Account, KvLedger, Use
+from meshd.inference.worker.kv.ledger import CACHED, COPIES, IDLE_S, LIVE_CHAT_TTL_S, LIVE_CHATS, Account, KvLedger, Use
 from meshd.planning.live_memory import Ceiling
 from tests.chain.replication.faults import sealed
 from tests.inference.worker.nodes import ANSWER, BUDGET, LAYER, TEXTS, Node, Plain, Pool, Recurrent, Sharing
@@ -434,12 +434,20 @@ def test_a_restored_cache_gives_way_to_a_spare_that_starts_during_its_session():
 
 
 @pytest.mark.parametrize(
-    ("borrows", "is_short", "is_kept"), [(True, False, True), (True, True, False), (False, False, False)]
+    ("borrows", "idle_s", "is_short", "is_kept"),
+    [
+        (True, IDLE_S, False, True),
+        (True, 0, True, False),
+        (False, 0, False, True),
+        (False, 0, True, False),
+        (False, IDLE_S, False, False),
+    ],
 )
-def test_a_spare_keeps_its_latest_chat_within_the_margin_of_the_caches(borrows, is_short, is_kept):
+def test_the_latest_chat_may_use_the_margin_of_the_caches_briefly_or_on_a_spare(borrows, idle_s, is_short, is_kept):
     node = Node(borrows=borrows)
     node.turn(0, BUDGET // 4)
     node.turn(1, BUDGET // 4)
+    node.ledger.now += idle_s
     node.ledger.ceiling = Ceiling(0, 0 if is_short else node.ledger.budget_bytes)
     node.ledger.settle()
     assert len(node.sessions.prefixes) == is_kept

@@ -162,8 +162,9 @@ class KvLedger:
             return self._granted_bytes
         # An engine that sheds weights for its chats sheds more of them, before it evicts those chats.
         most_bytes = self.ceiling.cache_bytes + self._sheddable_bytes * self.sheds
-        if self.borrows:  # A spare's own passes briefly take the caches' margin, which must not cost its latest chat.
-            most_bytes = max(most_bytes, min(self._latest_bytes, self.ceiling.session_bytes))
+        # A failover, or a spare's own passes, briefly take the caches' margin. That must not cost the latest chat.
+        kept_bytes = self._latest_bytes if self.borrows else self._active_bytes
+        most_bytes = max(most_bytes, min(kept_bytes, self.ceiling.session_bytes))
         return min(self._granted_bytes, max(most_bytes, self._sessions_bytes))
 
     @property
@@ -171,6 +172,12 @@ class KvLedger:
         """The memory of the running sessions with the chats that they continue, or else of the latest chat."""
         latest_bytes = sum(each.size_bytes for each in self._cached_by_age()[-1:])
         return self._memory_for((self.total(Use.SESSION, Use.CONTINUED) or latest_bytes) + self._unused_bytes)
+
+    @property
+    def _active_bytes(self) -> int:
+        """The memory of the running sessions with the latest chat, or 0 if that chat has been idle for `IDLE_S`."""
+        recent = [each.size_bytes for each in self._cached_by_age()[-1:] if self.now < each.used_at + IDLE_S]
+        return self._memory_for(self.total(Use.SESSION) + recent[0] + self._unused_bytes) if recent else 0
 
     @property
     def _sessions_bytes(self) -> int:
