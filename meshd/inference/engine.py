@@ -252,7 +252,8 @@ class Export(Packed, frozen=True):
     """Asks an engine to export a chunk of a session's KV cache, for replication to a standby node.
 
     ``layers`` is the session's layer range, and ``part`` is the subrange to export. The chunk begins at position
-    ``start``, and stops at position ``end`` or when it has about ``most_bytes`` bytes.
+    ``start``, and stops at position ``end`` or when it has about ``most_bytes`` bytes. With a ``source``, it is read from
+    that session's replicated KV cache, and ``session`` only labels it.
     """
 
     KIND = "export"
@@ -263,6 +264,7 @@ class Export(Packed, frozen=True):
     start: Position
     end: Position
     most_bytes: Size
+    source: SessionName | None = None
 
 
 class ExportSnapshot(Packed, frozen=True):
@@ -271,7 +273,7 @@ class ExportSnapshot(Packed, frozen=True):
     The chunk covers the layers of ``part`` from ``layer`` onwards, and has about ``most_bytes`` bytes. The first chunk
     comes from the latest state at or before ``position`` that includes no draft token. The session keeps running
     meanwhile, so requests for further chunks must name the position that the first reply returned. If ``layer`` is
-    beyond ``part``, only the position is returned.
+    beyond ``part``, only the position is returned. ``source`` is as in `Export`.
     """
 
     KIND = "export_snapshot"
@@ -282,6 +284,7 @@ class ExportSnapshot(Packed, frozen=True):
     position: Position
     layer: Size
     most_bytes: Size
+    source: SessionName | None = None
 
 
 class Exported(Packed, frozen=True):

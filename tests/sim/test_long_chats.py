@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from meshd.chain.context import CONTEXT_HOLD_S
+from meshd.chain.replication.sender import PROTECTED_LAG_TOKENS
 from meshd.inference import model_kv
 from meshd.planning.spare_memory import SharedKv
 from meshd.vocabulary import MB
@@ -119,6 +120,15 @@ async def test_a_chat_that_is_too_long_for_the_spare_waits_for_a_slow_restart(sc
     entry, other = await script.build(HALVES, spares=True)
     other.disk.fastest_s = other.disk.slowest_s = 70
     await script.chat(entry, 0.9, partial(script.crash_engine, other))
+
+
+@long_story
+async def test_a_restarted_engine_fetches_a_chat_that_its_standby_could_not_resume(script):
+    entry, other = await script.build(HALVES, spares=True)
+    attempt = await script.chat(entry, 0.9, partial(script.crash_engine, other))
+    recovery = attempt.wish.final["recoveries"][0]
+    assert not recovery["from_disk"]
+    assert recovery["replayed_tokens"] <= PROTECTED_LAG_TOKENS < recovery["copied_tokens"]
 
 
 @long_story

@@ -32,6 +32,15 @@ def holders(directory: Directory, digest: str, layers: LayerRange) -> list[Membe
     ]
 
 
+def spares_of(directory: Directory, digest: str, layers: LayerRange) -> list[Member]:
+    """Return the peers' spares that overlap ``layers``."""
+    return [
+        spare
+        for spare in directory.spares(digest)
+        if spare.node_id != directory.self_id and (on_disk := spare.advert.offer.layers) and on_disk.overlaps(layers)
+    ]
+
+
 def route_over(directory: Directory, digest: str, found: Sequence[KvLocation], layers: LayerRange) -> tuple[Route, int]:
     """Return the route for ``layers`` that has the longest cached prefix, and that prefix's length in tokens.
 

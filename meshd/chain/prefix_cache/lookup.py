@@ -6,7 +6,8 @@ A hop searches these sources in order, and each extends the prefix found so far:
 2. its running sessions and the state replicated to it;
 3. its disk (`disk_cache.py`);
 4. local state with different shard boundaries, as when the other stages of a split route have failed;
-5. other replicas of its layers, if computing the rest would take at least `thresholds.FETCH_S` (`fetch.py`).
+5. other replicas of its layers, if computing the rest would take at least `thresholds.FETCH_S` (`fetch.py`). A failover
+   also asks their spares, which may have been too small to resume the chat themselves.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ from msgspec import structs
 from meshd.chain.prefix_cache import thresholds
 from meshd.chain.prefix_cache.disk_cache import DiskCache
 from meshd.chain.prefix_cache.fetch import GRACE_FRACTION, STALL_S, FetchFailure, Parts, SpanFetch
-from meshd.chain.prefix_cache.locations import holders, states_of
+from meshd.chain.prefix_cache.locations import holders, spares_of, states_of
 from meshd.chain.prefix_cache.messages import MAX_REPORTED_RANGES, FetchState, Locate, Located, StatePiece
 from meshd.chain.relay.hops import CachedPrefix, HopTable
 from meshd.chain.replication.catalog import Catalog, CopyRecord, matches
 from meshd.chain.replication.channel import RateLimit
 from meshd.chain.replication.placement import KvLocation, compatible, cover
 from meshd.chain.replication.settings import CopySettings
-from meshd.chain.replication.snapshots import export_snapshot, snapshot_position
+from meshd.chain.replication.snapshots import export_snapshot, replicated_position, snapshot_position
 from meshd.chain.replication.standby import Standby
 from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.directory import Member, Roster
@@ -113,16 +114,12 @@ class StateLookup:
 
         if not is_worth_looking():
             return _with_breakpoint(kept, same)
-        own = self._own_parts(engine, layers, wanted)
-        is_failover = self._hops.hop(opening.session, layers) is not None
-        # Exporting from a locally replicated KV cache needs the memory of an extra session. Use such a cache only after
-        # asking the peers, unless this is a failover.
-        found = [place for place in own if is_failover or not place.copied]
+        found = self._own_parts(engine, layers, wanted)
         tried = cover(found, layers)
         kept = await self._fetch(engine, opening, wanted, tried, kept=kept, alive=alive)
         if is_worth_looking():
             alive()
-            found = [*own, *await self._peers_parts(engine, layers, wanted, kept.have)]
+            found += await self._peers_parts(engine, opening, wanted, kept.have)
             if (parts := cover(found, layers)) != tried:
                 kept = await self._fetch(engine, opening, wanted, parts, kept=kept, alive=alive)
         return _with_breakpoint(kept, max([same, *(place.have for place in found)]))
@@ -281,22 +278,26 @@ class StateLookup:
         own = self.places(engine, Locate(engine.info.spec.digest, wanted))
         return [place for place in states_of({self._roster.self_id: own}) if place.layers != layers]
 
-    async def _peers_parts(self, engine: Engine, layers: LayerRange, wanted: Transcript, have: int) -> list[KvLocation]:
-        """Return the matching KV state on the other replicas of ``layers``."""
+    async def _peers_parts(self, engine: Engine, opening: Opening, wanted: Transcript, have: int) -> list[KvLocation]:
+        """Return the matching KV state on the other replicas of a session's layers, and in a failover on spares too."""
         directory, info, now = self._roster.directory, engine.info, trio.current_time()
+        layers = opening.layers
+        stages = holders(directory, info.spec.digest, layers)
+        if self._hops.hop(opening.session, layers) is not None:
+            stages += spares_of(directory, info.spec.digest, layers)
         self._slow_until = {node: until for node, until in self._slow_until.items() if now < until}
-        peers = [
-            member
-            for member in holders(directory, info.spec.digest, layers)
+        peers = {
+            member.node_id: member
+            for member in stages
             if compatible(directory.me and directory.me.running(layers), member)
             and member.node_id not in self._slow_until
             if wanted.answered or member.advert.offer.arith == info.arith
-        ]
+        }
         computing_s = info.prefill_s_per_token(layers) * (wanted.end - have)
         limit_s = max(
             min(REPLY_TIMEOUT_S, GRACE_FRACTION * computing_s), min(STALL_S, LOOKUP_WAIT_FRACTION * computing_s)
         )
-        return states_of(await self.locate(peers, Locate(info.spec.digest, wanted), limit_s))
+        return states_of(await self.locate(peers.values(), Locate(info.spec.digest, wanted), limit_s))
 
     async def _fetch(
         self,
@@ -320,9 +321,7 @@ class StateLookup:
         end = min(wanted.end - 1, min((place.have for _, place in parts), default=0))
         if (end - start) * engine.info.prefill_s_per_token(layers) < thresholds.FETCH_S:
             return kept
-        members = self._roster.directory.members
-        same = {me, *(node for node, member in members.items() if member.advert.offer.arith == engine.info.arith)}
-        foreign = next((place.node for _, place in parts if place.node not in same), None)
+        foreign = next((place.node for _, place in parts if not self._is_exact(engine, place)), None)
         session = SessionId(f"{self._rng.getrandbits(128):032x}")
 
         async def restore(position: int) -> None:
@@ -368,6 +367,12 @@ class StateLookup:
             )
         return kept
 
+    def _is_exact(self, engine: Engine, place: KvLocation) -> bool:
+        """Return whether the KV state at ``place`` has the floating-point arithmetic of ``engine``."""
+        member = self._roster.directory.get(place.node)
+        arith = member and member.running(place.layers).advert.offer.arith
+        return place.node == self._roster.self_id or arith == engine.info.arith
+
     async def _pull(self, node: NodeId, ask: FetchState, take: _Send) -> None:
         """Request KV state from a peer, and call ``take`` with each chunk that arrives. Raises MeshdError."""
         stream = await (await self._links.get(node)).open(ask.message(), bulk=True)
@@ -386,12 +391,16 @@ class StateLookup:
         """
         if ask.digest != engine.info.spec.digest or not self._reuses(ask.transcript):
             return Located([])
-        own = _most_positions((*self._running(), *self.prompts.values()), engine, ask.transcript)
-        own |= Counter(self._disk.places(engine, ask.transcript) if self._disk else {})
+        own = self._computed_here(engine, ask.transcript)
         places = (own | _most_positions(self._standby.catalog.values(), engine, ask.transcript)).most_common(
             MAX_REPORTED_RANGES
         )
         return Located(places, [part for part, have in places if have > own[part]])
+
+    def _computed_here(self, engine: Engine, wanted: Transcript) -> Counter[LayerRange]:
+        """Return the longest prefix in running sessions, the prefix cache or the disk cache, for each layer range."""
+        in_memory = _most_positions((*self._running(), *self.prompts.values()), engine, wanted)
+        return in_memory | Counter(self._disk.places(engine, wanted) if self._disk else {})
 
     async def serve(self, engine: Engine, ask: FetchState, stream: Stream) -> None:
         """Send a peer the KV state that it asks this node for."""
@@ -414,37 +423,56 @@ class StateLookup:
                 engine.drop(ask.session, moved=is_sent)
 
     async def _export(self, engine: Engine, ask: FetchState, send: _Send, most_bytes: int) -> None:
-        """Open a temporary session from this node's cached KV state, and pass that state to ``send`` in chunks.
+        """Pass this node's cached KV state to ``send`` in chunks.
 
-        The caller must drop the session.
+        A replicated KV cache is read in place. Other state is read through a temporary session, which the caller must
+        drop. Only state with this node's floating-point arithmetic is sent, because the receiver assumes that.
         """
-        opening = self._with_partial_block_reuse(engine, ask.transcript.opening(ask.session, ask.layers, 0))
-        kept = await self._open_here(engine, opening, ask.transcript, adopt=False)
-        kept = await self._load(engine, opening, ask.transcript, kept, lambda: None)
-        # Send only state that was computed with this node's floating-point arithmetic, because the receiver assumes
-        # that it was.
-        if kept.foreign is None:
-            await self._send_state(engine, ask, min(kept.have, ask.end), send, most_bytes)
-
-    async def _send_state(self, engine: Engine, ask: FetchState, end: int, send: _Send, most_bytes: int) -> None:
-        at, size = ask.start, _PIECE_BYTES[0]
-        if engine.info.snapshot_bytes:
-            end = await snapshot_position(engine, ask.session, ask.layers, end)
-        while at < end:
-            made = await engine.export(Export(ask.session, ask.layers, ask.part, at, end, size))
-            if not await send(made.piece):
+        source, end = await self._longest_replicated(engine, ask)
+        if end <= ask.start or end < min(ask.end, self._computed_here(engine, ask.transcript)[ask.layers]):
+            opening = self._with_partial_block_reuse(engine, ask.transcript.opening(ask.session, ask.layers, 0))
+            kept = await self._open_here(engine, opening, ask.transcript, adopt=False)
+            kept = await self._load(engine, opening, ask.transcript, kept, lambda: None)
+            if kept.foreign:
                 return
-            at, size = made.end, min(2 * size, most_bytes)
-        if engine.info.snapshot_bytes and ask.start < end:
-            await export_snapshot(
-                engine,
-                ask.session,
-                ask.layers,
-                ask.part,
-                lambda piece, _at: send(piece),
-                position=end,
-                most_bytes=lambda: size,
-            )
+            source, end = None, min(kept.have, ask.end)
+            if engine.info.snapshot_bytes:
+                end = await snapshot_position(engine, ask.session, ask.layers, end)
+        await _send_state(engine, structs.replace(ask, end=end), source, send, most_bytes)
+
+    async def _longest_replicated(self, engine: Engine, ask: FetchState) -> tuple[SessionId | None, int]:
+        """Return the replicated KV cache that has the most of the requested state, and the position at which it ends."""
+        arith = engine.info.arith
+        exact = [
+            one for one in self._standby.catalog.values() if not one.foreign(arith) and self._reuses(ask.transcript)
+        ]
+        source, end = None, 0
+        for have, found in matches(exact, ask.transcript, ask.part, arith)[:MAX_LOCAL_MATCHES]:
+            most = min(have, ask.end)
+            if most > end and (held := await replicated_position(engine, found.session, ask.part, most)) > end:
+                source, end = found.session, held
+        return source, end
+
+
+async def _send_state(engine: Engine, ask: FetchState, source: SessionId | None, send: _Send, most_bytes: int) -> None:
+    """Send all the requested state of the replicated KV cache ``source``, or else of the temporary session."""
+    at, size = ask.start, _PIECE_BYTES[0]
+    while at < ask.end:
+        made = await engine.export(Export(ask.session, ask.layers, ask.part, at, ask.end, size, source))
+        if not await send(made.piece):
+            return
+        at, size = made.end, min(2 * size, most_bytes)
+    if engine.info.snapshot_bytes and ask.start < ask.end:
+        await export_snapshot(
+            engine,
+            ask.session,
+            ask.layers,
+            ask.part,
+            lambda piece, _at: send(piece),
+            position=ask.end,
+            most_bytes=lambda: size,
+            source=source,
+        )
 
 
 def _most_positions(holdings: Iterable[CopyRecord], engine: Engine, wanted: Transcript) -> Counter[LayerRange]:

@@ -122,15 +122,16 @@ async def export_snapshot(
     *,
     position: int = MAX_POSITION,
     most_bytes: Callable[[], int] = lambda: SNAPSHOT_PIECE_BYTES,
+    source: SessionId | None = None,
 ) -> int:
     """Export the latest snapshot of recurrent state at or before ``position``, and return its token position.
 
-    ``put`` is called with each chunk of the snapshot and that position. Raises NeedRows if the engine no longer has the
-    state.
+    ``put`` is called with each chunk of the snapshot and that position. ``source`` is as in `Export`. Raises NeedRows
+    if the engine no longer has the state.
     """
     layer = part.start
     while layer < part.end:
-        made = await engine.export(ExportSnapshot(session, layers, part, position, layer, most_bytes()))
+        made = await engine.export(ExportSnapshot(session, layers, part, position, layer, most_bytes(), source))
         if layer > part.start and made.end != position:
             raise NeedRows(made.end)
         position, layer = made.end, made.next_layer
@@ -188,3 +189,11 @@ def _unwrap(result: Exported | MeshdError) -> Exported:
 async def snapshot_position(engine: Engine, session: SessionId, layers: LayerRange, end: int) -> int:
     """Return the position of a session's latest snapshot up to ``end``, or 0. Raises NeedRows."""
     return (await engine.export(ExportSnapshot(session, layers, layers, end, layers.end, 0))).end
+
+
+async def replicated_position(engine: Engine, source: SessionId, layers: LayerRange, end: int) -> int:
+    """Return the last position up to ``end`` at which the replicated KV cache of ``source`` can be resumed, or 0."""
+    try:
+        return (await engine.export(ExportSnapshot(source, layers, layers, end, layers.end, 0, source))).end
+    except NeedRows:
+        return 0

@@ -12,7 +12,7 @@ chose. This module does no I/O.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Final, cast
 
 from msgspec import Struct, msgpack
@@ -56,22 +56,23 @@ class PieceFormat:
         windowless = not all(rows.planes[layer - ask.part.start] for layer in self._form.windows(ask.part))
         return Exported(rows.start + rows.n, self._sealed(ask.session, ask.part, rows), windowless=windowless)
 
-    def export_snapshot(self, ask: ExportSnapshot, position: int, snapshots: Sequence[Bytes]) -> Exported:
+    def export_snapshot(self, ask: ExportSnapshot, position: int, read: Callable[[int], Bytes]) -> Exported:
         """Encode the next chunk of a session's recurrent state.
 
-        ``snapshots`` has the state of each layer in ``ask.layers``. The chunk is empty if no layer is left to send.
+        ``read`` returns the state of a layer. The chunk is empty if no layer is left to send.
         """
         chosen = list[Bytes]([b""]) * len(ask.part)
         later_layers = []
         size = 0
+        sizes = self._form.sizes(ask.part)
         for layer in range(max(ask.layer, ask.part.start), ask.part.end):
-            snapshot = snapshots[layer - ask.layers.start]
-            if size and snapshot and size + len(snapshot) > ask.most_bytes:
+            _, state_bytes = sizes[layer - ask.part.start]
+            if size and state_bytes and size + state_bytes > ask.most_bytes:
                 later_layers.append(layer)
                 size = 0
-            size += len(snapshot)
+            size += state_bytes
             if not later_layers:
-                chosen[layer - ask.part.start] = snapshot
+                chosen[layer - ask.part.start] = read(layer)
         rows = StateRows(position, 0, [memoryview(b"")] * len(ask.part), snapshots=cast(list[bytes], chosen))
         piece = self._sealed(ask.session, ask.part, rows) if size else b""
         return Exported(position, piece, min(later_layers, default=ask.part.end), later_layers=tuple(later_layers))

@@ -47,8 +47,6 @@ _STATE_FD_VARIABLE: Final = "_MESHD_SLEEPER"
 _DISK_WAIT_S: Final = 2.0
 # A sleeping worker updates its health counters at least this often.
 _POLL_S: Final = 0.25
-# These calls read a running session. A sleeping worker has none, so it rejects them without waking.
-_NEEDS_A_SESSION: Final = (Export.KIND, ExportSnapshot.KIND, messages.ReadBoundary.KIND)
 _MEMORY_LIMITS: Final = (messages.ResizeKv.KIND, messages.LimitCaches.KIND)
 
 
@@ -243,6 +241,9 @@ class Sleeper:
                 return messages.LackingMarks(store.mark(MarkCopy.read_untrusted(message))).message()
             case StorePiece.KIND:
                 return messages.Positions(store.store_untrusted(StorePiece.read_untrusted(message))).message()
+            case Export.KIND | ExportSnapshot.KIND:
+                shape = Export if message.kind == Export.KIND else ExportSnapshot
+                return store.export(shape.read_untrusted(message)).message()
             case messages.EndCopy.KIND:
                 end = messages.EndCopy.read_untrusted(message)
                 store.end(end.session, keep=end.keep)
@@ -258,7 +259,7 @@ class Sleeper:
                 pass
             case messages.DropSession.KIND | messages.SetCeiling.KIND:
                 pass
-            case kind if kind in _NEEDS_A_SESSION:
+            case messages.ReadBoundary.KIND:  # A sleeping worker has no session to read from.
                 raise NeedRows(0)
             case _:
                 raise _StageNeededError

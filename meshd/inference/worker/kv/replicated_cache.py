@@ -15,6 +15,8 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Final
 
+from msgspec import structs
+
 from meshd.errors import Busy
 from meshd.inference.breakpoints import MAX_BREAKPOINTS, Marks, marks_up_to, with_marks
 from meshd.inference.worker.copying_stage import StateRows
@@ -249,22 +251,52 @@ class ReplicatedCache:
         snapshots = list(read_all(self.layers[number].snapshots.get(end, b"") for number in numbers))
         if not all(snapshots[number - layers.start] for number in self.recurrent if number in layers):
             raise Busy("full: the replicated recurrent state was evicted")
-        pools = {number: pool for number, pool in self.store.pools.items() if number in layers}
-        windows = [self.layers[number] for number in pools if self.layers[number].span]
-        edge = max([start, *(window.needed_from(end) for window in windows)])
-        log = self.logs.get(layers.end, LogTail(0, 0))
-        width = sum(pool.widths[number] for number, pool in pools.items())
+        width = sum(pool.widths[number] for number, pool in self.store.pools.items() if number in layers)
         step = BLOCK_TOKENS * max(1, (RESTORE_BYTES + sum(map(len, snapshots))) // max(1, BLOCK_TOKENS * width))
-        cuts = {start, edge, log.first, log.end, *range(start - start % step, end, step), end}
+        cuts = self._cuts(layers, start, end, range(start - start % step, end, step))
+        for rows in self._read(layers, cuts, end):
+            yield structs.replace(rows, snapshots=snapshots)
+
+    def chunk(self, layers: LayerRange, start: int, most: int, end: int) -> StateRows:
+        """Return a copy of the KV from position ``start`` up to at most ``most``, for a session that resumes at ``end``.
+
+        Raises SpillFailed.
+        """
+        (rows,) = self._read(layers, self._cuts(layers, start, end, [most])[:2], end)
+        return structs.replace(rows, planes=list(rows.planes))
+
+    def snapshot(self, layer: int, position: int) -> bytes:
+        """Return a layer's recurrent state at ``position``, or nothing if it has none. Raises SpillFailed."""
+        (data,) = read_all([self.layers[layer].snapshots.get(position, b"")])
+        return data
+
+    def _windows(self, layers: LayerRange) -> list[ReplicatedLayer]:
+        return [layer for number, layer in self.layers.items() if layer.span and number in layers]
+
+    def _window_start(self, layers: LayerRange, end: int) -> int:
+        return max((window.needed_from(end) for window in self._windows(layers)), default=0)
+
+    def _cuts(self, layers: LayerRange, start: int, end: int, more: Iterable[int]) -> list[int]:
+        """Return the chunk boundaries in ``[start, end]``: where the log or the window begins or ends, and ``more``."""
+        log = self.logs.get(layers.end, LogTail(0, 0))
+        cuts = {start, self._window_start(layers, end), log.first, log.end, *more, end}
+        return sorted(cut for cut in cuts if start <= cut <= end)
+
+    def _read(self, layers: LayerRange, cuts: Sequence[int], end: int) -> Iterator[StateRows]:
+        """Yield the KV between consecutive ``cuts``, without snapshots, for a session that resumes at ``end``."""
+        numbers = range(layers.start, layers.end)
+        pools = {number: pool for number, pool in self.store.pools.items() if number in layers}
+        windows, edge = self._windows(layers), self._window_start(layers, end)
+        log = self.logs.get(layers.end, LogTail(0, 0))
         chunks = []
-        for at, to in pairwise(sorted(cut for cut in cuts if start <= cut <= end)):
+        for at, to in pairwise(cuts):
             has_windows = at >= edge and all(window.held.covers(at, to) for window in windows)
             given = {pools[number] for number in pools if has_windows or not self.layers[number].span}
             chunks.append((at, to, {pool: self._spans(pool, layers, at, to) for pool in given}))
         data = read_all(span.record for _, _, spans in chunks for own in spans.values() for span in own)
         for at, to, spans in chunks:
             tables = {pool: self._assembled(pool, own, data, at, to) for pool, own in spans.items()}
-            yield StateRows(at, to - at, StoredPlanes(tables, numbers, at, to), log.read(at, to), snapshots)
+            yield StateRows(at, to - at, StoredPlanes(tables, numbers, at, to), log.read(at, to))
 
     def _spans(self, pool: BlockPool, layers: LayerRange, start: int, end: int) -> list[SpilledSpan]:
         """Return the spilled spans that may hold the positions ``[start, end)`` of ``layers``."""

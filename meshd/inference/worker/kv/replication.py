@@ -74,7 +74,7 @@ class WorkerReplication:
     def is_safe_within_pass(self, message: Message) -> bool:
         """Whether a call can be served during a forward pass, because it reads only earlier positions or a saved snapshot."""
         if message.kind != ExportSnapshot.KIND:
-            return message.kind == Export.KIND
+            return message.kind == Export.KIND and not Export.read_untrusted(message).source
         ask = ExportSnapshot.read_untrusted(message)
         found = self._sessions.get(ask.session, ask.layers)
         return found is not None and ask.position in found.snapshots
@@ -105,6 +105,8 @@ class WorkerReplication:
         return reply.message()
 
     def _export(self, ask: Export) -> Exported:
+        if ask.source:
+            return self.store.export(ask)
         found = self._sessions.get(ask.session, ask.layers)
         if found is None:
             raise NeedRows(0)
@@ -118,6 +120,8 @@ class WorkerReplication:
         The snapshot stays in memory until the layer range that starts at the session's first layer has been exported,
         because callers request that range last.
         """
+        if ask.source:
+            return self.store.export(ask)
         found = self._sessions.get(ask.session, ask.layers)
         if not (self._stage.checkpoints and found and found.state.have and ask.layers.covers(ask.part)):
             raise NeedRows(0)
@@ -133,7 +137,8 @@ class WorkerReplication:
             found.snapshots = dict(list(found.snapshots.items())[-1:])
             found.snapshots[position] = stage.snapshots(found.state, position)
             self._sessions.touch(ask.session, ask.layers, now)
-        made = self.store.pieces.export_snapshot(ask, position, found.snapshots[position])
+        layers = found.snapshots[position]
+        made = self.store.pieces.export_snapshot(ask, position, lambda layer: layers[layer - ask.layers.start])
         if made.next_layer == ask.part.end and ask.part.start == ask.layers.start:
             found.snapshots = {at: held for at, held in found.snapshots.items() if at > position}
         return made

@@ -14,9 +14,9 @@ from typing import Final
 
 from msgspec import structs
 
-from meshd.errors import BadTensor, Busy
+from meshd.errors import BadTensor, Busy, NeedRows
 from meshd.inference.breakpoints import Marks, marks_up_to
-from meshd.inference.engine import FAILOVER_GRACE_S, BeginCopy, MarkCopy, StorePiece
+from meshd.inference.engine import FAILOVER_GRACE_S, BeginCopy, Export, Exported, ExportSnapshot, MarkCopy, StorePiece
 from meshd.inference.misses import EvictionCause
 from meshd.inference.worker.copy_pieces import PieceFormat
 from meshd.inference.worker.copying_stage import StateFormat
@@ -155,6 +155,25 @@ class ReplicationStore:
             else:
                 copy.add_snapshots(ask.layers, rows.start, rows.snapshots)
         return rows.start + rows.n
+
+    def export(self, ask: Export | ExportSnapshot) -> Exported:
+        """Export a chunk of the replicated KV cache ``ask.source``, without the memory of a session. Raises NeedRows."""
+        self.drop_lost()
+        copy = self.copies.get(ask.source) if ask.source else None
+        if copy is None:
+            raise NeedRows(0)
+        try:
+            if isinstance(ask, Export):
+                end = copy.reach(ask.part, 0, ask.end)
+                return self.pieces.export(ask, end, lambda most: copy.chunk(ask.part, ask.start, most, end))
+            position = copy.reach(ask.part, 0, ask.position)
+            if ask.layer >= ask.part.end:
+                return Exported(position, b"", ask.layer)
+            if not position:
+                raise NeedRows(0)
+            return self.pieces.export_snapshot(ask, position, partial(copy.snapshot, position=position))
+        except SpillFailed:
+            raise NeedRows(0) from None
 
     @contextmanager
     def _growing(self, session: SessionId, more_bytes: int) -> Iterator[None]:

@@ -52,8 +52,23 @@ class Route:
                     store.store_untrusted(StorePiece(SESSION, part, start, made.piece))
                 if any(size for _, size in stage.sizes(part)):
                     ask = ExportSnapshot(SESSION, layers, part, end, part.start, 256 * MB)
-                    made = own.pieces.export_snapshot(ask, end, stage.snapshots(state, end))
+                    snapshots = dict(enumerate(stage.snapshots(state, end), layers.start))
+                    made = own.pieces.export_snapshot(ask, end, snapshots.get)
                     store.store_untrusted(StorePiece(SESSION, part, end, made.piece))
+
+    def pass_on(self, target, end):
+        """Send ``target``, which has the same layer ranges, what was replicated to this route."""
+        for (stage, state, own), (_, _, store) in zip(self.hops, target.hops, strict=True):
+            part = state.layers
+            have = store.begin(BeginCopy(SESSION, part))
+            while have < end:
+                made = own.export(Export(SESSION, part, part, have, end, 16 << 10, SESSION))
+                have = store.store_untrusted(StorePiece(SESSION, part, have, made.piece))
+            layer = part.start if any(size for _, size in stage.sizes(part)) else part.end
+            while layer < part.end:
+                made = own.export(ExportSnapshot(SESSION, part, part, end, layer, 0, SESSION))
+                store.store_untrusted(StorePiece(SESSION, part, end, made.piece))
+                layer = made.next_layer
 
     def restore(self, end):
         for stage, state, store in self.hops:
@@ -94,8 +109,9 @@ def assert_replicates(folder, *, tolerance=0.0, **settings):
         for segment in whole.memory.segments:
             segment.kv.pool.renew(1)
         check("in a new context", third, PROMPT + 7, PROMPT + 8)
-        fourth = Route([whole])
-        third.replicate(fourth, PROMPT + 8)
+        standby, fourth = Route([whole]), Route([whole])
+        third.replicate(standby, PROMPT + 8)
+        standby.pass_on(fourth, PROMPT + 8)
         fourth.restore(PROMPT + 8)
-        check("from the ends of two sessions", fourth, PROMPT + 8, len(IDS))
+        check("from the ends of two sessions, through a standby", fourth, PROMPT + 8, len(IDS))
         check("back at the first restored checkpoint", second, 64, 128)

@@ -67,6 +67,9 @@ def test_it_takes_over_from_a_copy_that_arrived_before_and_during_its_sleep(tmp_
             await spare.begin_copy(BeginCopy("t", LayerRange(2, 4)))
         with pytest.raises(NeedRows):
             await spare.export(Export("s", LAYERS, LAYERS, 0, 1, MB))
+        await holder.begin_copy(BeginCopy("back", LAYERS))
+        passed_on = await spare.export(Export("back", LAYERS, LAYERS, 0, PROMPT, MB, "s"))
+        assert await holder.store(StorePiece("back", LAYERS, 0, passed_on.piece)) == passed_on.end > 0
         awake_tokens = spare.info.kv_tokens
         spare.resize_kv(32 * MB)
         await spare.resized()
