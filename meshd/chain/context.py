@@ -185,6 +185,10 @@ def _gaps(directory: Directory, digest: str, num_layers: int) -> list[LayerRange
     return coverage.missing((layers for _, layers in _loaded(directory, digest)), LayerRange(0, max(num_layers, 1)))
 
 
+def _capacities_mb(directory: Directory, nodes: Collection[NodeId]) -> dict[NodeId, int]:
+    return {node: directory.members[node].advert.capability.capacity_mb for node in nodes}
+
+
 def _present(member: Member) -> bool:
     return member.accepts_work and member.admitted is not False
 
@@ -219,6 +223,7 @@ class AnnouncedContext:
         self._planned = planned
         self._tokens = 0
         self._nodes: frozenset[NodeId] = frozenset()
+        self._capacities_mb: dict[NodeId, int] = {}  # The route's nodes had these when it was last seen intact.
         self._other_models: set[tuple[NodeId, str]] = set()  # These were loaded on the route's nodes at that length.
         self._models_beside: set[tuple[NodeId, str]] = (
             set()
@@ -239,6 +244,7 @@ class AnnouncedContext:
         if self._nodes and not self._is_broken(directory):
             self._tokens = min(self._tokens, max(tokens, self._lasting_tokens(directory)))
             self._models_beside = self._new_models(directory)
+            self._capacities_mb = _capacities_mb(directory, self._nodes)
         # A node whose spare has just been woken still advertises the length that it had before.
         is_on_spares = bool(tokens and self._is_broken(directory) and _gaps(directory, spec.digest, spec.num_layers))
         if is_on_spares or (tokens < self._tokens and self._may_recover(directory, has_route=bool(tokens))):
@@ -252,6 +258,7 @@ class AnnouncedContext:
         self.held = 0
         if tokens:
             self._tokens, self._nodes, self._short_since = tokens, nodes, math.inf
+            self._capacities_mb = _capacities_mb(directory, nodes)
             self._other_models = self._other_models_in(directory, or_loading=False)
         return bool(tokens)
 
@@ -286,11 +293,15 @@ class AnnouncedContext:
         return self._gone(directory) or not all(directory.members[node].advert.offer.layers for node in self._nodes)
 
     def _lasting_tokens(self, directory: Directory) -> int:
-        """Return the most that the route of the announced length can hold again, as far as its nodes tell."""
-        offers = (directory.members[node].advert.offer for node in self._nodes)
-        known = (
-            max(each.lasting_tokens, each.kv_tokens) for each in offers if each.lasting_tokens and not each.loading
-        )
+        """Return the most that the route of the announced length can hold again, as far as its nodes tell.
+
+        An older node does not tell, but a loss of capacity lasts.
+        """
+        known = []
+        for node, capacity_mb in _capacities_mb(directory, self._nodes).items():
+            offer = directory.members[node].advert.offer
+            if (offer.lasting_tokens or capacity_mb < self._capacities_mb[node]) and not offer.loading:
+                known.append(max(offer.lasting_tokens, offer.kv_tokens))
         return min(known, default=self._tokens)
 
     def _may_recover(self, directory: Directory, *, has_route: bool) -> bool:

@@ -13,9 +13,9 @@ from tests.planning.specs import advert, node, spec
 OTHER = Offer("other", "e", "bf16", num_layers=1, layers=LayerRange(0, 1))
 
 
-def room(tokens, *others, lasting=0):
+def room(tokens, *others, lasting=0, capacity_mb=1000):
     """Return a lone node with a spare, which holds ``tokens`` beside the ``others`` models."""
-    own = advert(1, 1000, (0, 30))
+    own = advert(1, capacity_mb, (0, 30))
     offer = replace(own.offer, kv_tokens=tokens, lasting_tokens=lasting, spares=(Spare(LayerRange(0, 1)),))
     return Directory(node(1)).replace([Member(replace(own, offers=(offer, *others)), admitted=True)])
 
@@ -65,6 +65,11 @@ def test_a_model_that_moves_in_from_a_silent_node_does_not_shorten_the_context()
 def test_the_context_is_held_only_as_far_as_it_can_return():
     borrowed = room(1000, lasting=2048), room(869, lasting=1800), room(1800, lasting=1800)
     assert lengths(room(2048, lasting=2048), *borrowed) == [2048, 2048, 1800, 1800]
+
+
+def test_an_older_node_that_returns_with_less_memory_shortens_the_context_at_once():
+    smaller, lending = room(1984, capacity_mb=990), room(1000, capacity_mb=990)
+    assert lengths(room(2048), smaller, lending) == [2048, 1984, 1984]
 
 
 def test_a_request_that_is_too_long_for_a_sleeping_spare_learns_the_reason():
