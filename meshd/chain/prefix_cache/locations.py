@@ -33,10 +33,14 @@ def holders(directory: Directory, digest: str, layers: LayerRange) -> list[Membe
 
 
 def spares_of(directory: Directory, digest: str, layers: LayerRange) -> list[Member]:
-    """Return the peers' spares that overlap ``layers``."""
+    """Return the peers' spares that overlap ``layers``, and can send a replicated KV cache without waking.
+
+    Those of older releases cannot, and advertise no context length.
+    """
     return [
         spare
         for spare in directory.spares(digest)
+        if any(each.kv_tokens for each in directory.members[spare.node_id].advert.offer.spares)
         if spare.node_id != directory.self_id and (on_disk := spare.advert.offer.layers) and on_disk.overlaps(layers)
     ]
 
