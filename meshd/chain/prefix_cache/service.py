@@ -126,13 +126,22 @@ class ReuseService:
         return structs.replace(known, ids=known.ids[: 4 * known.prompt_len])
 
     async def take_over(self, engine: Engine, ask: Restore) -> CachedPrefix:
+        hop, holding = self._chain.hops.hop(ask.session, ask.layers), self._copies.standby.catalog.get(ask.source)
+        # The session may use up the replicated cache. With its token ids, a hedge that loses leaves its state cached.
+        if hop is not None and holding is not None:
+            hop.transcript.extend(holding.transcript)
         prompt = self._prompt_to_find(ask.session, ask.layers)
         self._interrupt_background_work(engine, prompt)
-        found = CachedPrefix(0)
-        if self._in_own_copy(ask.session, ask.layers) < min(ask.end, prompt.end):
-            opening = prompt.opening(ask.session, ask.layers, ask.reserve_tokens)
-            found = await self._lookup.open(engine, opening, prompt, lambda: None)
-            found = CachedPrefix(min(found.have, ask.end), found.foreign)
+        if self._in_own_copy(ask.session, ask.layers) >= min(ask.end, prompt.end):
+            restored = await self._restore_copy(engine, ask, CachedPrefix(0))
+            if restored.have or not prompt.end:
+                return restored
+        opening = prompt.opening(ask.session, ask.layers, ask.reserve_tokens)
+        found = await self._lookup.open(engine, opening, prompt, lambda: None)
+        return await self._restore_copy(engine, ask, CachedPrefix(min(found.have, ask.end), found.foreign))
+
+    async def _restore_copy(self, engine: Engine, ask: Restore, found: CachedPrefix) -> CachedPrefix:
+        """Continue the prefix that was ``found`` with the session's replicated KV cache, as far as the engine has it."""
         holding = self._copies.standby.catalog.get(ask.source)
         if holding is None:
             return found

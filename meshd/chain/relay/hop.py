@@ -217,6 +217,7 @@ class HopSession:
         self._announced: Route = ()  # These standbys were last reported to the entry node.
         # This is the id of the pending engine call that restores a replicated KV cache, if any.
         self._restoring: int | None = None
+        self.is_restored = False  # Some of the hop's state was restored instead of computed.
         self._copied = 0  # This counts the positions restored from a replicated KV cache since the last reply.
         # The last stage keeps the current sampling constraint and the response's token ids here.
         self._guide: Guide | None = None
@@ -462,6 +463,7 @@ class HopSession:
             have = cut_before(self._latest.plan.spans, have)
             self._copied += max(0, have - self.have)
             self._held.filled(have)
+            self.is_restored = True
         return [*self._serve_pending_needs(now), *self._start_next(now)]
 
     def needs(self, ticket: int, have: int, now: float) -> list[Effect]:

@@ -179,9 +179,10 @@ class _SessionHops:
         known = self.transcript
         if known.foreign:
             return Computed()
-        has_read_prompt = all(0 < known.prompt_len <= min(known.end, hop.final) for hop in self.hops.values())
-        # After a failover, the hop may never have received the prompt's tokens.
-        if not self.hops or not (known.chat or has_read_prompt):
+        # After a failover, the hop may never have received the prompt's tokens, and its engine does not know them.
+        has_prompt = 0 < known.prompt_len <= known.end
+        has_state = all(hop.is_restored or hop.final >= known.prompt_len for hop in self.hops.values())
+        if not self.hops or not (known.chat or (has_prompt and has_state)):
             return None
         final = tuple((layers, hop.reusable) for layers, hop in self.hops.items())
         return Computed(known.tenant, known.ids, known.prompt_len, known.answers, final)

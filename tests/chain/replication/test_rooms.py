@@ -69,6 +69,26 @@ async def test_a_death_costs_a_few_rows_whatever_the_ranges(ranges, route, victi
         await room.quiet()
 
 
+@virtual
+async def test_a_hedge_that_uses_up_the_replicated_cache_and_loses_leaves_the_prompt_cached():
+    async with room_of(WHOLE) as room:
+        await room.add(2, WHOLE, step_ms=1000.0)
+        standby = room.nodes[2].engine
+        restore = standby.restore
+
+        async def restore_and_lose(ask):
+            standby.restore = restore
+            have = await restore(ask)
+            standby.end_copy(ask.source, keep=False)
+            room.net.thaw(node_id(1))
+            return have
+
+        standby.restore = restore_and_lose
+        strikes = {40: lambda: room.net.freeze(node_id(1)), 44: lambda: (room.kill(1), room.forget(1))}
+        (recovery,) = await struck(room, over(1), strikes)
+        assert recovery.copied_tokens >= len(PROMPT) - 64
+
+
 async def fail_over_to_a_full_replica(room, layers, route, other_route, *, is_older):
     """Kill node 1 while its replica, node 2, runs another chat and has memory for only one.
 
