@@ -6,6 +6,6 @@ Tiny test models give every layer the same structure, which hides what matters f
 """
 
 from tests.models.real_shapes.families import FAMILIES
-from tests.models.real_shapes.files import write_header, write_narrow, write_resized, write_wide
+from tests.models.real_shapes.files import write_header, write_narrow, write_resized, write_scaled, write_wide
 
-__all__ = ["FAMILIES", "write_header", "write_narrow", "write_resized", "write_wide"]
+__all__ = ["FAMILIES", "write_header", "write_narrow", "write_resized", "write_scaled", "write_wide"]

@@ -120,6 +120,7 @@ FAMILIES = {
     "glm-4.7-flash": Config(
         architecture="deepseek2",
         layers=47,
+        draft_layers=1,
         hidden=2048,
         vocabulary=154880,
         context=202752,
@@ -180,6 +181,7 @@ FAMILIES = {
     "mimo-v2.5": Config(
         architecture="mimo2",
         layers=48,
+        draft_layers=3,
         hidden=4096,
         vocabulary=152576,
         context=131072,
@@ -267,6 +269,7 @@ FAMILIES = {
     "qwen3.8-flash-next": Config(
         architecture="qwen4exp",
         layers=48,
+        draft_layers=1,
         hidden=2560,
         vocabulary=248320,
         context=262144,
@@ -283,5 +286,28 @@ FAMILIES = {
         expert_width=640,
         table_rows=20_000_000,
         table_width=160,
+    ),
+}
+
+# These models are only for testing their draft heads. The catalog's DeepSeek V4 file has none.
+WITH_HEADS = {
+    "deepseek-v4-flash-mtp": replace(FAMILIES["deepseek-v4-flash"], draft_layers=1),
+    # These are the dimensions of Nemotron 3 Nano.
+    "nemotron-3.5-lightning": Config(
+        architecture="nemotron_h_moe",
+        layers=52,
+        draft_layers=1,
+        hidden=2688,
+        vocabulary=131072,
+        heads=32,
+        kv_heads=2,
+        key_width=128,
+        value_width=128,
+        state_heads=64,
+        state_groups=8,
+        experts=128,
+        used_experts=6,
+        shared_experts=2,
+        expert_width=1856,
     ),
 }

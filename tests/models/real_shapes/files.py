@@ -12,7 +12,7 @@ import gguf
 
 from meshd.models.gguf.writer import Part, write_gguf
 from tests.inference.text.tokenizers_on_disk import CHATML
-from tests.models.real_shapes.families import FAMILIES, Config
+from tests.models.real_shapes.families import FAMILIES, WITH_HEADS, Config
 from tests.models.real_shapes.layouts import layout_of
 from tests.models.real_shapes.weights import kind_of, random_tensor
 from tests.models.tiny_gguf import CONTROL, TOKENS
@@ -99,6 +99,17 @@ def write_wide(
     return _write(config, path, "Q4_K")
 
 
+def write_scaled(name: str, path: Path, layers: int, experts: int = 16) -> Path:
+    """Write a few MoE layers at full width and the draft head, with an output matrix in proportion to the layers.
+
+    The context is short enough that every layer of GLM-5.2 selects its own tokens, so a shard may begin anywhere.
+    """
+    whole = FAMILIES[name]
+    vocabulary = whole.vocabulary * layers // whole.layers
+    config = replace(_shortened(name, layers, head=True), experts=experts, dense_layers=0, vocabulary=vocabulary)
+    return _write(replace(config, context=min(config.context, 1 << 17)), path, "Q4_K")
+
+
 def write_resized(name: str, path: Path, layers: int, *, head: bool = False, **fields: Any) -> Path:
     """Write a model in Q4_K that is narrow except for these ``fields`` of its `Config`."""
     config = _narrowed(_shortened(name, layers, head=head), _NARROW)
@@ -110,7 +121,7 @@ def _narrowed(config: Config, fields: Iterable[str]) -> Config:
 
 
 def _shortened(name: str, layers: int | None, *, head: bool) -> Config:
-    config = FAMILIES[name]
+    config = (FAMILIES | WITH_HEADS)[name]
     return replace(
         config,
         layers=layers or config.layers,
@@ -128,7 +139,9 @@ def _write(config: Config, path: Path, wanted: str, *, has_weights: bool = True)
     for name, shape in layout.tensors.items():
         kind = kind_of(name, shape, gguf.GGMLQuantizationType[wanted])
         pieces = partial(random_tensor, config, name, shape, kind) if has_weights else None
-        parts.append(Part(name if name.endswith((".bias", ".ssm_a")) else f"{name}.weight", kind, shape, pieces))
+        parts.append(
+            Part(name if name.endswith((".bias", ".ssm_a", ".ssm_d")) else f"{name}.weight", kind, shape, pieces)
+        )
     write_gguf(path, metadata | _tokenizer(config.vocabulary), parts, lambda _fraction: None)
     return path
 

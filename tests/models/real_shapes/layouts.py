@@ -112,7 +112,7 @@ def _add_ngram_table(config: Config, layout: Layout, readers: list[int], ngram: 
 def _deepseek4_base(config: Config, layout: Layout, ratios: list[int], hashed_layers: int) -> None:
     layout.keys |= _HYPER_CONNECTION_KEYS | {
         "expert_gating_func": _SQRT_SOFTPLUS,
-        "swiglu_clamp_exp": [10.0] * config.layers,
+        "swiglu_clamp_exp": [10.0] * len(config.blocks),
         "hash_layer_count": hashed_layers,
         "attention.sliding_window": _SLIDING_WINDOW,
         "attention.output_group_count": config.output_groups,
@@ -129,7 +129,7 @@ def _deepseek4_base(config: Config, layout: Layout, ratios: list[int], hashed_la
 
 def _deepseek4(config: Config, layout: Layout) -> None:
     layers = [config.skipped_layers + layer for layer in config.blocks]
-    ratios = [0 if layer < 2 else (4, 128)[layer % 2] for layer in layers]
+    ratios = [0 if layer < 2 else (4, 128)[layer % 2] for layer in layers[: config.layers]] + [0] * config.draft_layers
     _deepseek4_base(config, layout, ratios, hashed_layers=sum(layer < 3 for layer in layers))
     layout.outer |= blocks.stream_mixer(config, "output_hc", STREAMS, 1)
     for ratio, shapes in zip(ratios, layout.layers, strict=True):
@@ -252,8 +252,11 @@ def _kimi_k3(config: Config, layout: Layout) -> None:
 
 
 def _mimo2(config: Config, layout: Layout) -> None:
-    """All layers but the first and every sixth have a sliding window, and twice as many KV heads."""
-    has_window = [layer > 0 and layer % 6 != 5 for layer in config.blocks]
+    """All layers but the first and every sixth have a sliding window, and twice as many KV heads.
+
+    The layers of the draft head are dense, and have one matrix for their queries, keys and values.
+    """
+    has_window = [layer >= config.layers or (layer > 0 and layer % 6 != 5) for layer in config.blocks]
     kv_heads = [config.kv_heads * (2 if windowed else 1) for windowed in has_window]
     layout.keys.pop("leading_dense_block_count")
     layout.keys |= {
@@ -263,10 +266,49 @@ def _mimo2(config: Config, layout: Layout) -> None:
         "attention.value_scale": 0.707,
     }
     for layer, shapes in enumerate(layout.layers):
-        shapes.update(blocks.norms(config) | blocks.feed_forward(config, layer))
+        is_head = layer >= config.layers
+        shapes.update(blocks.norms(config) | blocks.feed_forward(config, 0 if is_head else layer))
         shapes.update(blocks.grouped_query_attention(replace(config, kv_heads=kv_heads[layer])))
         if has_window[layer]:
             shapes["attn_sinks"] = (config.heads,)
+        if is_head:
+            shapes["attn_qkv"] = (sum(shapes.pop(f"attn_{part}")[0] for part in "qkv"), config.hidden)
+
+
+def _nemotron_h_moe(config: Config, layout: Layout) -> None:
+    """Each layer has only one of a Mamba block (M), experts (E) and attention (*). The draft head has the last two."""
+    kinds = ["*E" if layer >= config.layers else "MEMEM*E"[layer % 7] for layer in config.blocks]
+    inner = config.state_heads * config.state_width // 2
+    channels = inner + 2 * config.state_groups * config.state_width
+    layout.keys |= {
+        "feed_forward_length": [config.expert_width * ("E" in kind) for kind in kinds],
+        "attention.head_count_kv": [config.kv_heads * ("*" in kind) for kind in kinds],
+        "attention.layer_norm_epsilon": 1e-5,
+        "expert_shared_feed_forward_length": config.shared_experts * config.expert_width,
+        "ssm.conv_kernel": CONV_KERNEL,
+        "ssm.inner_size": inner,
+        "ssm.state_size": config.state_width,
+        "ssm.time_step_rank": config.state_heads,
+        "ssm.group_count": config.state_groups,
+    }
+    ungated = ("ffn_gate_exps", "ffn_gate_shexp")
+    parts = {
+        "M": dict.fromkeys(("ssm_a", "ssm_d"), (config.state_heads, 1))
+        | {
+            "ssm_in": (inner + channels + config.state_heads, config.hidden),
+            "ssm_conv1d": (channels, CONV_KERNEL),
+            "ssm_conv1d.bias": (channels,),
+            "ssm_dt.bias": (config.state_heads,),
+            "ssm_norm": (config.state_groups, inner // config.state_groups),
+            "ssm_out": (config.hidden, inner),
+        },
+        "E": {name: shape for name, shape in blocks.feed_forward(config, 0).items() if name not in ungated},
+        "*": blocks.grouped_query_attention(config),
+    }
+    for kind, shapes in zip(kinds, layout.layers, strict=True):
+        shapes.update(blocks.vectors(config.hidden, *("attn_norm", "post_attention_norm")[: len(kind)]))
+        for letter in kind:
+            shapes.update(parts[letter])
 
 
 def _minimax_m2(config: Config, layout: Layout) -> None:
@@ -385,6 +427,9 @@ def _qwen4exp(config: Config, layout: Layout) -> None:
             shapes.update(mixer(name) | {f"{name}_inject": (STREAMS, width)})
         if _has_attention(config, layer):
             shapes.update(blocks.block_indexer(config))
+        if layer >= config.layers:
+            del shapes["nextn.shared_head_norm"]
+            shapes.update(mixer("nextn.hc_head") | {"nextn.hnorm": (width,)})
 
 
 _ARCHITECTURES = {
@@ -399,6 +444,7 @@ _ARCHITECTURES = {
     "minimax-m2": _minimax_m2,
     "minimax-m3": _minimax_m3,
     "mistral-large4": _mistral_large4,
+    "nemotron_h_moe": _nemotron_h_moe,
     "qwen3moe": _qwen3moe,
     "qwen35moe": _qwen35moe,
     "qwen4exp": _qwen4exp,

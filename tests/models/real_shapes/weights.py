@@ -18,7 +18,7 @@ _PRINTABLE_ASCII = 94
 _PIECE_VALUES = 1 << 22
 # Attention scores have about this standard deviation. With 1, a long context would average out to nothing.
 _SHARPNESS = 3.0
-_UNQUANTISED = ("ffn_gate_inp", "_fn", "_ape", "_inject", "indexer.proj", "engram_gate")
+_UNQUANTISED = ("ffn_gate_inp", "_fn", "_ape", "_inject", "indexer.proj", "engram_gate", "ssm_norm")
 _ATTENTION_OUTPUTS = ("attn_output", "attn_output_b", "ssm_out")
 _FEED_FORWARD_OUTPUTS = ("ffn_down", "ffn_down_shexp")
 _EXPERT_OUTPUTS = ("ffn_down_exps", "ffn_routed_up")
