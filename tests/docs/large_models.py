@@ -11,7 +11,6 @@ from itertools import pairwise
 from pathlib import Path
 
 from meshd.cli.measuring.plan_failure import replication_of, why_inexact
-from meshd.models.download import draft_head_sources
 from meshd.models.download.preview import preview
 from meshd.models.gguf.reader import open_gguf
 from tests.docs.architectures import PAGE
@@ -40,8 +39,7 @@ def inspect(name: str) -> dict[str, str]:
     with tempfile.TemporaryDirectory() as scratch, tempfile.TemporaryDirectory() as folder:
         model = preview(name, open_gguf(write_header(name, Path(scratch, "header.gguf"))), Path(folder))
         groups = [end - start for start, end in pairwise(model.spec.boundaries(model.stride))]
-        has_head = FAMILIES[name].architecture in draft_head_sources.ARCHITECTURES
-        abilities = map(yes_or_no, (not why_inexact(model), not model.no_q8, has_head))
+        abilities = map(yes_or_no, (not why_inexact(model), not model.no_q8, FAMILIES[name].draft_layers))
         cells = (name, model.spec.num_layers, len(groups), max(groups), replication_of(model), *abilities)
     return dict(zip(COLUMNS, map(str, cells), strict=True))
 

@@ -7,7 +7,6 @@ import pytest
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.models import catalog
-from meshd.models.download import draft_head_sources
 from meshd.models.gguf.architectures import quirks_of
 from tests.docs.large_models import documented, inspect, yes_or_no
 from tests.models.real_shapes import FAMILIES
@@ -26,7 +25,7 @@ def test_the_columns_that_need_no_survey_are_current(name):
     expected = {
         "layers": str(config.layers),
         "exact failover": yes_or_no(not quirks_of({"general.architecture": config.architecture}).inexact),
-        "draft head": yes_or_no(config.architecture in draft_head_sources.ARCHITECTURES),
+        "draft head": yes_or_no(config.draft_layers),
     }
     assert expected.items() <= documented()[name].items(), "run make docs"
 

@@ -1,18 +1,22 @@
 """A pull brings the model's own draft head along, and keeps it beside the digest."""
 
+import json
 from dataclasses import replace
 
 import pytest
 
 from meshd.models.download.variant import Variant
-from meshd.models.formats.manifest import write_manifest
+from meshd.models.formats.manifest import MANIFEST_FILE, read_manifest, write_manifest
 from meshd.models.formats.sidecars import DRAFT_HEAD
 from meshd.models.gguf.reader import open_gguf
+from meshd.models.gguf.tensor_types import TYPES
+from meshd.models.gguf.writer import Part, write_gguf
 from meshd.models.storage import backup
 from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import LayerRange
 from tests.models.download.hub_server import Hub
 from tests.models.draft_heads import has_head, pulled, write
+from tests.models.real_shapes import write_narrow
 from tests.models.tiny_assistant import tiny_assistant
 
 
@@ -100,3 +104,55 @@ def test_a_model_from_the_hub_gets_it_by_a_new_pull_and_the_last_layer_fetches_i
         pulled(model.name, store, endpoint=hub.endpoint, layers=LayerRange(3, 4))
     assert has_head(model)
     assert pulled(model.name, store, endpoint=hub.endpoint)[0].manifest == model.manifest  # without the hub
+
+
+def write_separate_head(family, path, rename=lambda name: name):
+    """Write the head of a family's model of four layers as an ``mtp-`` file. A tensor without a new name is left out."""
+    whole = open_gguf(write_narrow(family, path.parent.parent / "whole.gguf", 4, head=True))
+    tensors = [each for each in whole.tensors if not each.name.startswith(("blk.0.", "blk.1.", "blk.2.", "blk.3."))]
+    parts = [
+        Part(rename(each.name), TYPES[each.kind], each.shape, each.pieces) for each in tensors if rename(each.name)
+    ]
+    write_gguf(path, {key: (whole.types[key], value) for key, value in whole.metadata.items()}, parts, lambda _: None)
+
+
+@pytest.mark.slow
+@pytest.mark.gguf
+def test_a_stored_model_gets_a_surveyed_head_under_a_key_that_earlier_releases_ignore(file, store):
+    plain, told = pulled(write_narrow("mimo-v2.5", file, 4), store)
+    assert (plain.manifest.draft_head, told) == (None, "")
+    write_separate_head("mimo-v2.5", file.with_name("mtp-Tiny-1B-Q8_0.gguf"))
+    model, told = pulled(file, store)
+    assert has_head(model), told
+    assert replace(model.manifest, draft_head=None) == plain.manifest
+    assert read_manifest(model.path).draft_head.surveyed
+    assert "draft_head" not in json.loads((model.path / MANIFEST_FILE).read_text())
+    names = {each.name for each in open_gguf(model.path / DRAFT_HEAD.file).tensors}
+    assert {name for name in names if not name.startswith("blk.4.")} == {"token_embd.weight"}
+
+
+@pytest.mark.slow
+@pytest.mark.gguf
+@pytest.mark.parametrize(
+    ("rename", "why"),
+    [
+        (lambda name: "" if name.endswith("nextn.enorm.weight") else name, "blk.4.nextn.enorm.weight"),
+        (lambda name: "" if name.endswith("ffn_gate.weight") else name, "requires dense FFN"),
+        (lambda name: "" if name == "token_embd.weight" else name, "no embedding table"),
+    ],
+)
+def test_a_head_that_llama_cpp_refuses_or_aborts_on_is_left_out_with_the_cause(file, store, rename, why):
+    write_separate_head("mimo-v2.5", file.with_name("mtp-Tiny-1B-Q8_0.gguf"), rename)
+    model, told = pulled(write_narrow("mimo-v2.5", file, 4), store)
+    assert model.manifest.draft_head is None
+    assert why in told
+
+
+@pytest.mark.slow
+@pytest.mark.gguf
+def test_the_embedding_table_within_a_heads_block_is_stored_as_its_only_one(file, store):
+    renamed = {"token_embd.weight": "blk.4.nextn.embed_tokens.weight"}
+    write_separate_head("glm-4.7-flash", file.with_name("mtp-Tiny-1B.gguf"), lambda name: renamed.get(name, name))
+    model, _ = pulled(write_narrow("glm-4.7-flash", file, 4), store)
+    names = [each.name for each in open_gguf(model.path / DRAFT_HEAD.file).tensors]
+    assert [name for name in names if "emb" in name] == ["token_embd.weight"]

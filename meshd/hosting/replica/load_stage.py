@@ -391,7 +391,8 @@ class StageLoader:
                 remedy = f"`meshd stop {spec.name} --room` and then `meshd run {spec.name}` fetch it"
                 return 0, (no_draft_head(f"no device has it; {remedy}"),)
             await self._weights.ensure_sidecar(served, DRAFT_HEAD, record, progress)
-            if not spec.tied:  # The draft head needs the embedding table, which is stored with the first layer.
+            # Only a surveyed head has its own embedding table. The model's is stored with the first layer.
+            if not (spec.tied or record.surveyed):
                 await self._weights.ensure(served, LayerRange(0, 1), progress)
         except MeshdError as error:
             return 0, (no_draft_head(f"this node lacks it ({error.message})"),)

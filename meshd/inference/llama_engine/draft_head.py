@@ -42,6 +42,7 @@ from meshd.inference.worker.decoding.sampling import draw
 from meshd.inference.worker.decoding.suppression import suppressed_ids, without
 from meshd.inference.worker.drafting import MAX_ACCEPTED_PER_CHAIN, DraftChain
 from meshd.models.formats.manifest import read_facts, read_manifest
+from meshd.models.formats.sidecars import DRAFT_HEAD
 from meshd.models.gguf.architectures import GgufFacts, attention_layers, cached_values
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId
 
@@ -123,6 +124,7 @@ class DraftHead:
             self.size_bytes = own_bytes + 4 * (MAX_PENDING_ROWS + SESSIONS) * spec.vocab_size
             if facts.values.get(f"{facts.architecture}.expert_count"):
                 self._gain = _MOE_SPEEDUP_TEXT
+            self._vocab_size = spec.vocab_size
             self._suppressed = suppressed_ids(folder, spec.vocab_size)
 
     @property
@@ -215,7 +217,8 @@ class DraftHead:
         for _ in range(count):
             logits, hidden = context.run(answer.sequence, position, rows, self.threads)
             position += len(rows)
-            (draft,) = draw(without(logits, self._suppressed), position, sampling, (*answer.history, *draft_tokens))
+            logits = without(logits[:, : self._vocab_size], self._suppressed)  # The output matrix may be padded.
+            (draft,) = draw(logits, position, sampling, (*answer.history, *draft_tokens))
             draft_tokens.append(draft.token)
             rows = answer.last_draft = [(draft.token, hidden)]
         self.draft_token_ms = min(
@@ -229,7 +232,9 @@ class DraftHead:
         self._slice = draft_head_slice(folder)
         shared = {"token_embd.weight"} if layers.start == 0 and not spec.tied else set()
         shared |= set() if self._copied else {"token_embd.weight" if spec.tied else "output.weight"}
-        cache_bytes = 2 * SESSIONS * CELLS * cached_values(facts.values, attention_layers(facts.values)[-1:])
+        shared -= {part.name for part in self._slice.parts if part.place and part.place[0].name == DRAFT_HEAD.file}
+        token_values = max(cached_values(facts.values, [layer]) for layer in attention_layers(facts.values))
+        cache_bytes = 2 * SESSIONS * CELLS * token_values
         return cache_bytes + sum(part.size_bytes for part in self._slice.parts if part.name not in shared)
 
     def _open(self) -> HeadContext:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import re
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
@@ -27,7 +28,8 @@ from meshd.inference.llama_engine.weights.slices import GgufSlice
 SESSIONS: Final = 8
 CELLS: Final = 1024  # Each session gets this many cells in the draft head's KV cache.
 MAX_PENDING_ROWS: Final = 32  # At most this many input rows are queued while no draft tokens are requested.
-_NEXT_HIDDEN: Final = b"h_nextn"  # llama.cpp gives this name to the hidden state that feeds the next draft step.
+# The first graph node with such a name feeds the next draft step. Some graphs rename it if it also yields the logits.
+_NEXT_HIDDEN: Final = re.compile(rb"h_nextn(-\d+)?|mtp_shared_head_norm")
 
 HeadRow = tuple[int, Array]
 """A token and the hidden state that it was sampled from."""
@@ -37,7 +39,8 @@ class HeadContext:
     """The llama.cpp context of a draft head. It takes ownership of ``model``. Raises MemoryError, EngineFailed or GpuFailed."""
 
     def __init__(self, model: Model) -> None:
-        self.width, self._vocabulary = model.width, model.vocabulary
+        self.width = int(lib.llama_model_n_embd_out(model.handle))  # Hyper-connections make it wider than the model.
+        self._vocabulary = model.vocabulary
         self._on_gpu = bool(model.gpu_model)
         options = lib.llama_context_default_params()
         options.ctx_type = lib.LLAMA_CONTEXT_TYPE_MTP
@@ -80,7 +83,8 @@ class HeadContext:
         for position, (token, hidden) in enumerate(rows, start):
             row = self._add_token(sequence, token)
             lib.llama_batch_ext_set_pos(batch, row, ctypes.c_int32(position))
-            lib.llama_batch_ext_set_embd_state(batch, row, as_embedding(hidden))
+            if not lib.llama_batch_ext_set_embd_state(batch, row, as_embedding(hidden)):
+                raise EngineFailed(f"it does not take the model's hidden state of {len(hidden)} values")
             lib.llama_batch_ext_set_output_logits(batch, row, output and position == last)
         if code := process_batch(self._handle, batch, on_gpu=self._on_gpu):
             raise EngineFailed(f"llama.cpp did not compute {len(rows)} rows ({code}): {last_error()}")
@@ -104,11 +108,10 @@ class _HeadProgram:
             products = self._calls.steps(node) if packed.kernel_for(node) == PRODUCT else None
             steps += products or [node]
         self.graph = Graph(steps)
-        named = {node.name: node for node in nodes}
-        if _NEXT_HIDDEN not in named:
-            raise EngineFailed(f"llama.cpp's graph has no {_NEXT_HIDDEN.decode()}")
-        self.logits = named[LOGITS.encode()].rows()
-        self.hidden = named[_NEXT_HIDDEN].rows()
+        if (hidden := next((node for node in nodes if _NEXT_HIDDEN.fullmatch(node.name)), None)) is None:
+            raise EngineFailed("llama.cpp's graph has no hidden state for the next draft token")
+        self.logits = {node.name: node for node in nodes}[LOGITS.encode()].rows()
+        self.hidden = hidden.rows()
 
 
 class PackedHeadContext(HeadContext):

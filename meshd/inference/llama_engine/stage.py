@@ -42,7 +42,7 @@ from meshd.inference.llama_engine.ggml import Array, CpuBackend
 from meshd.inference.llama_engine.gpu.budget import GpuBudget
 from meshd.inference.llama_engine.graph.decode_matmuls import DecodeMatmuls
 from meshd.inference.llama_engine.graph.matmul import MAX_DECODE_ROWS, Matrix
-from meshd.inference.llama_engine.graph.passes import Pass
+from meshd.inference.llama_engine.graph.passes import Pass, joined_outputs
 from meshd.inference.llama_engine.kernels.attention_division import untiled_bytes_per_cell
 from meshd.inference.llama_engine.kernels.coverage import EXTENDED_SUITES
 from meshd.inference.llama_engine.kernels.native import KNOWN_FINGERPRINTS, Kernels, Scratch, Suite
@@ -449,11 +449,8 @@ class LlamaStage:
             raise
         for item in items:
             item.state.have = item.start + item.n
-        width = self.vocab_size + self.hidden_size * bool(self.drafter) if logits else self.hidden_size
-        nothing: Array = np.empty((0, width), np.float32)
-        return [
-            parts[0] if len(parts) == 1 else np.concatenate([nothing, *filter(len, parts)]) for parts in found.values()
-        ]
+        nothing: Array = np.empty((0, self.vocab_size if logits else self.hidden_size), np.float32)
+        return [joined_outputs([nothing, *parts]) for parts in found.values()]
 
     def _prepare_pass(self, items: Sequence[Item]) -> None:
         """Take the checkpoints that are due, and free the memory that a pass needs. Raises Busy."""

@@ -1,9 +1,8 @@
 """Finds a model's draft head (its multi-token prediction block) during a pull.
 
-The head may be in the model file, in an adjacent ``mtp-`` file, or in a repository named by the catalog. Only the
-block's tensors are stored, because the head shares the model's embedding and output matrices. Gemma 4's head is stored
-in full. A model works without its head, so problems are only warnings. All calls block, and may raise OSError. Only
-pulls import this module.
+The head may be in the model file, in an adjacent ``mtp-`` file, or in a repository named by the catalog.
+`gguf/draft_head.py` selects what is stored, except that Gemma 4's head is stored in full. A model works without its
+head, so problems are only warnings. All calls block, and may raise OSError. Only pulls import this module.
 """
 
 from __future__ import annotations
@@ -23,9 +22,12 @@ from meshd.models.files import disk_errors
 from meshd.models.formats.checkpoint import read_json
 from meshd.models.formats.manifest import SidecarRecord
 from meshd.models.formats.sidecars import DRAFT_HEAD, record_of
-from meshd.models.gguf.architectures import SECTION, Metadata, layer_count
+from meshd.models.gguf.architectures import ARCHITECTURES, SECTION
 from meshd.models.gguf.assistant import assistant_keys, assistant_tensors, takes_assistant
+from meshd.models.gguf.division import TABLE
+from meshd.models.gguf.draft_head import HEAD_COUNT_KEY, LISTED_HEADS, head_keys, head_metadata, head_tensors
 from meshd.models.gguf.reader import Gguf, GgufTensor
+from meshd.models.gguf.survey import encoded_header, survey_draft_head
 from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.gguf.writer import Part, write_gguf
 from meshd.models.names import plain_quantisation
@@ -33,12 +35,6 @@ from meshd.models.sources.hub import files_of_repository
 from meshd.models.sources.source import FilesBeside, PullContext
 from meshd.models.storage.later_sidecar import add_sidecar
 from meshd.models.storage.store import StoredModel
-
-ARCHITECTURES: Final = ("qwen35", "qwen35moe", "qwen3next", "glm4moe")
-"""The model architectures whose multi-token prediction (draft) head meshd supports.
-
-Their head is one attention block after the final norm. Tests compare the output for each architecture with llama.cpp's.
-"""
 
 # These architectures are always trained with a draft head, so a pull warns if the model's files have none.
 _TRAINED_WITH_HEAD: Final = ("qwen35", "qwen35moe")
@@ -70,7 +66,7 @@ class DraftHeadSource(SidecarSource):
             return search.on_hub(repository)
         if repository:
             search.warn(f"its files have none: `meshd run` fetches it from {repository}")
-        elif search.faults or search.architecture in _TRAINED_WITH_HEAD:
+        elif (search.faults and search.has_candidates) or search.architecture in _TRAINED_WITH_HEAD:
             search.warn("its files have none: look for a repository with MTP in its name or files")
         return None
 
@@ -97,13 +93,15 @@ class _HeadSearch:
         self._metadata = {key: value for key, (_, value) in stored.items()}
         self.architecture = self._metadata.get("general.architecture", "")
         self._is_assistant = takes_assistant(self._metadata)
-        self.is_possible = self._is_assistant or self.architecture in ARCHITECTURES
+        self._needs_survey = bool(self.architecture) and self.architecture not in ARCHITECTURES
+        self.is_possible = self._is_assistant or self._needs_survey or self.architecture in LISTED_HEADS
+        self.has_candidates = False
         self.faults: list[str] = []
 
     @property
     def is_announced(self) -> bool:
         """Whether the model's GGUF metadata declares a draft head."""
-        return bool(self._metadata.get(f"{self.architecture}.nextn_predict_layers"))
+        return bool(self._metadata.get(f"{self.architecture}.{HEAD_COUNT_KEY}"))
 
     def on_hub(self, repository: str) -> SidecarRecord | None:
         """Download only the draft head from a repository, or warn if that fails. The download is resumable."""
@@ -129,12 +127,13 @@ class _HeadSearch:
         """
         try:
             for name in _candidates(files, built_in=built_in and not self._is_assistant):
+                self.has_candidates = True
                 try:
                     with self._context.store.new_folder() as scratch:
                         file = files.open(name, scratch, lambda header: self._tensors_in(header).values())
                         if block := self._tensors_in(file):
-                            self._write(assistant_keys(file) if self._is_assistant else {}, block, stage)
-                            return record_of(self._target)
+                            self._write(assistant_keys(file) if self._is_assistant else head_keys(file), block, stage)
+                            return replace(record_of(self._target), surveyed=self._needs_survey)
                 except ModelRefused as error:
                     self.faults.append(f"{PurePosixPath(name).name}: {error.message}")
         except MeshdError as error:
@@ -152,10 +151,13 @@ class _HeadSearch:
         if self._is_assistant:
             tensors = assistant_tensors(file, self._metadata, self._config["vocab_size"])
         else:
-            tensors = _block(file, self._metadata, self._config["hidden_size"])
+            tensors = head_tensors(file, self._metadata, self._config["hidden_size"], self._config["vocab_size"])
         for tensor in tensors.values():
             if tensor.kind not in (("F32",) if tensor.name.endswith(_ALWAYS_F32) else GGUF):
                 raise ModelRefused(f"{tensor.name} has the type {tensor.kind}")
+        if tensors and self._needs_survey:
+            outer = {each.name: each for each in file.tensors if not each.name.startswith(("blk.", TABLE))}
+            survey_draft_head(encoded_header(head_metadata(head_keys(file), self._metadata), outer | tensors))
         return tensors
 
     def _write(self, keys: Mapping[str, tuple[str, Any]], block: dict[str, GgufTensor], stage: str) -> None:
@@ -190,19 +192,3 @@ def _candidates(files: FilesBeside, *, built_in: bool) -> Iterator[str]:
         yield own
     heads = (name for name in files.names() if is_draft_head(name))
     yield from sorted(named_after(own, heads, files), key=order)
-
-
-def _block(file: Gguf, model: Metadata, width: int) -> dict[str, GgufTensor]:
-    """Return the draft head's tensors in ``file``, keyed by their names within the block.
-
-    Raises ModelRefused for mismatches that would make llama.cpp abort. llama.cpp rejects other wrong shapes itself.
-    """
-    if (other := file.metadata.get("general.architecture")) != model["general.architecture"]:
-        raise ModelRefused(f"it is of architecture {other!r}, so it belongs to another model")
-    prefix = f"blk.{layer_count(model)}."
-    block = {each.name.removeprefix(prefix): each for each in file.tensors if each.name.startswith(prefix)}
-    if not block and any(each.name.startswith("blk.0.") for each in file.tensors):
-        return {}  # This is a model file whose draft head was stripped.
-    if (joining := block.get("nextn.eh_proj.weight")) is None or joining.shape != (width, 2 * width):
-        raise ModelRefused("it has no draft head for a model of this size")
-    return block

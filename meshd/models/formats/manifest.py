@@ -51,6 +51,7 @@ TOKENIZER_FILES: Final = (
 
 # These keys of ``config.json`` are left out of the model's digest.
 _UNHASHED_CONFIG: Final = frozenset({"_name_or_path", "transformers_version", "_commit_hash", "torch_dtype", "dtype"})
+_SURVEYED_HEAD: Final = "surveyed_draft_head"  # This key replaces "draft_head" (`SidecarRecord.surveyed`).
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,10 +66,15 @@ class TensorRecord:
 
 @dataclass(frozen=True, slots=True)
 class SidecarRecord:
-    """The hash and size of an optional model file (see `sidecars.py`), which the digest does not cover."""
+    """The hash and size of an optional model file (see `sidecars.py`), which the digest does not cover.
+
+    ``surveyed`` marks a draft head that earlier releases cannot run (`gguf/draft_head.py`). The manifest lists it under
+    a key that they ignore.
+    """
 
     sha256: str
     size_bytes: int
+    surveyed: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,6 +218,9 @@ def write_manifest(folder: Path, manifest: Manifest) -> None:
     """Write the manifest into a folder that is not installed yet."""
     given = {key: value for key, value in asdict(manifest).items() if value is not None}
     del given["divided"]  # This field is not written, because the manifest's format number already implies its value.
+    for key in given.keys() & {"projector", "draft_head"}:
+        if given[key].pop("surveyed"):
+            given[_SURVEYED_HEAD] = given.pop(key)
     document = {"format": format_of(manifest), **given}
     (folder / MANIFEST_FILE).write_bytes(json.dumps(document, indent=1, sort_keys=True).encode())
 
@@ -245,7 +254,7 @@ def parse_manifest_untrusted(text: bytes) -> Manifest:
             tensors={name: _record(name, entry) for name, entry in document["tensors"].items()},
             revision=_text(document.get("revision", "")),
             projector=_sidecar(document, "projector"),
-            draft_head=_sidecar(document, "draft_head"),
+            draft_head=_sidecar(document, "draft_head") or _sidecar(document, _SURVEYED_HEAD),
             survey=msgspec.convert(document.get("survey"), Survey | None),
             origin=msgspec.convert(document.get("origin"), Provenance | None),
             divided=document["format"] in (DIVIDED_FORMAT, EXTENDED_FORMAT),
@@ -316,7 +325,7 @@ def _sidecar(document: Mapping[str, Any], key: str) -> SidecarRecord | None:
     entry = document[key]
     if len(_text(entry["sha256"])) != 64:
         raise ValueError(f"the {key} has a damaged record")
-    return SidecarRecord(entry["sha256"], _natural(entry["size_bytes"]))
+    return SidecarRecord(entry["sha256"], _natural(entry["size_bytes"]), surveyed=key == _SURVEYED_HEAD)
 
 
 def _text(value: Any) -> str:

@@ -152,7 +152,7 @@ _DENSE_LAYERS_KEY: Final = "leading_dense_block_count"
 # DeepSeek V4 layers whose KV cache compression ratio has this value also have a sparse-attention indexer.
 _INDEXED_RATIO: Final = 4
 # This matches the GGUF keys whose lists do not have one entry per layer.
-_NOT_BY_LAYER: Final = re.compile(r"\.rope\.dimension_sections\Z|\.(ple|engram)\.")
+NOT_BY_LAYER: Final = re.compile(r"\.rope\.dimension_sections\Z|\.(ple|engram)\.")
 _SOFTMAX, _SIGMOID = 1, 2  # These are llama.cpp's ids for the expert gating functions.
 
 
@@ -506,7 +506,7 @@ def part_metadata(metadata: Metadata, layout: BlockLayout) -> dict[str, Any]:
     by_layer = {
         key: [value[layer] for layer in blocks]
         for key, value in metadata.items()
-        if isinstance(value, list) and len(value) >= count and not _NOT_BY_LAYER.search(key)
+        if isinstance(value, list) and len(value) >= count and not NOT_BY_LAYER.search(key)
     }
     for key, kind in (
         (_WINDOW_PATTERN_KEY, windowed_layers(metadata)),

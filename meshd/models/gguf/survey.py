@@ -7,13 +7,15 @@ naming the architecture.
 
 from __future__ import annotations
 
+import functools
 import importlib.util
 import json
 import os
 import subprocess
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -21,7 +23,7 @@ from meshd.errors import ModelRefused
 from meshd.models.gguf.architectures import Survey
 from meshd.models.gguf.division import INDEXER_TYPES, OWN_CACHES
 from meshd.models.gguf.keep import needs_survey
-from meshd.models.gguf.reader import Gguf
+from meshd.models.gguf.reader import Gguf, GgufTensor
 from meshd.system.python import module_command
 
 # The inspection subprocess times out after this long. Most models take seconds, but Kimi K3's 93 layers take 80 s on a
@@ -73,18 +75,36 @@ def _plain_survey(model: Gguf, folder: Path) -> Survey | None:
         raise
 
 
-def _run_inspection(model: Gguf, folder: Path, *flags: str) -> Survey:
-    command = module_command("meshd.inference.llama_engine.survey", folder, *flags)
-    refusal = f"GGUF architecture {model.metadata['general.architecture']!r} cannot be run"
+@functools.lru_cache(maxsize=1)
+def survey_draft_head(header: bytes) -> None:
+    """Raise ModelRefused unless llama.cpp can run the draft head with this `encoded_header`."""
+    refusal = "it cannot be run"
+    child = _run_child(module_command("meshd.inference.llama_engine.survey.draft_head"), header, refusal)
+    output = child.stderr.decode(errors="replace").strip().splitlines()
+    if child.returncode == 1 and output:
+        raise ModelRefused(f"{refusal}: {output[-1]}")
+    if child.returncode:
+        cause = output[0].rpartition("/")[2] if output else f"exit {child.returncode}"
+        raise ModelRefused(f"{refusal}: this device's llama.cpp has no graph for such a head ({cause})")
+
+
+def _run_child(command: Sequence[str], header: bytes, refusal: str) -> subprocess.CompletedProcess[bytes]:
+    """Run a survey program on a header. An error message begins with ``refusal``."""
     if importlib.util.find_spec("llama_cpp") is None:
         raise ModelRefused(f"{refusal} without llama.cpp: `meshd install` installs it")
     quiet = os.environ | {"GGML_NO_BACKTRACE": "1"}  # Otherwise llama.cpp starts a debugger when it aborts.
     try:
-        child = subprocess.run(  # noqa: S603 - runs a meshd module, without a shell
-            command, input=header_of(model), env=quiet, capture_output=True, timeout=_LIMIT_S, check=False
+        return subprocess.run(  # noqa: S603 - runs a meshd module, without a shell
+            command, input=header, env=quiet, capture_output=True, timeout=_LIMIT_S, check=False
         )
     except subprocess.TimeoutExpired:
         raise ModelRefused(f"{refusal}: llama.cpp has not built it within {_LIMIT_S:.0f} s") from None
+
+
+def _run_inspection(model: Gguf, folder: Path, *flags: str) -> Survey:
+    command = module_command("meshd.inference.llama_engine.survey", folder, *flags)
+    refusal = f"GGUF architecture {model.metadata['general.architecture']!r} cannot be run"
+    child = _run_child(command, header_of(model), refusal)
     if reports := [line for line in child.stdout.splitlines() if line.startswith(b"{")]:
         return msgspec.json.decode(reports[-1], type=Survey)
     output = child.stderr.decode(errors="replace").strip().splitlines() or [f"exit {child.returncode}"]
@@ -102,4 +122,9 @@ def header_of(model: Gguf) -> bytes:
     """Encode the metadata, without the vocabulary, and each tensor's type and shape as JSON."""
     keys = (key for key in model.metadata if not key.startswith(("tokenizer.", "split.", "general.alignment")))
     metadata = {key: (model.types[key], model.metadata[key]) for key in keys}
-    return json.dumps([metadata, {tensor.name: (tensor.kind, tensor.shape) for tensor in model.tensors}]).encode()
+    return encoded_header(metadata, {tensor.name: tensor for tensor in model.tensors})
+
+
+def encoded_header(metadata: Mapping[str, tuple[str, Any]], tensors: Mapping[str, GgufTensor]) -> bytes:
+    """Encode typed metadata, and the type and shape of each named tensor, as the input of a survey program."""
+    return json.dumps([metadata, {name: (tensor.kind, tensor.shape) for name, tensor in tensors.items()}]).encode()

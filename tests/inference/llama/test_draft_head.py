@@ -29,22 +29,29 @@ from meshd.inference.supervisor import compute
 from meshd.inference.worker.client import WorkerOptions
 from meshd.inference.worker.drafting import MAX_ACCEPTED_PER_CHAIN, HeadDrafting
 from meshd.inference.worker.stage import Item
-from meshd.models.download.draft_head_sources import ARCHITECTURES
 from meshd.models.download.pull import pull
 from meshd.models.formats.sidecars import DRAFT_HEAD
+from meshd.models.gguf.draft_head import LISTED_HEADS
 from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import MB, LayerRange
 from tests.chain.worker_room import worker_room
+from tests.models.real_shapes import write_narrow
+from tests.models.real_shapes.families import WITH_HEADS
 from tests.models.tiny_gguf import HIDDEN, TOKENS, tiny_gguf
 
 pytestmark = pytest.mark.gguf
 
 IDS = np.random.default_rng(3).integers(3, 250, 40).tolist()
 PROMPT, WHOLE, VOCABULARY = 20, LayerRange(0, 5), len(TOKENS)
+SURVEYED = ("glm-4.7-flash", "glm-5.2", "glm-5.3-flash", "mimo-v2.5", "qwen3.8-flash-next", *WITH_HEADS)
 
 
 def stored(tmp_path, architecture="qwen35", **how):
-    source = tiny_gguf(tmp_path / "tiny.gguf", architecture, layers=WHOLE.end, draft_head="within", **how)
+    """``architecture`` may also be a family of real shapes, which is never tied."""
+    if architecture in SURVEYED:
+        source = write_narrow(architecture, tmp_path / "tiny.gguf", 7, kind="F32", head=True)
+    else:
+        source = tiny_gguf(tmp_path / "tiny.gguf", architecture, layers=WHOLE.end, draft_head="within", **how)
     return source, pull(str(source), ModelStore.under(tmp_path / "state"), quantised=True)
 
 
@@ -54,6 +61,7 @@ class LibraryContext:
     def __init__(self, model, kind):
         options = lib.llama_context_default_params()
         options.ctx_type, options.n_ctx, options.n_threads, options.n_threads_batch = kind, 256, 1, 1
+        self.width = lib.llama_model_n_embd_out(model)
         self.handle = lib.llama_init_from_model(model, options)
         lib.llama_set_embeddings_nextn(self.handle, True, kind == lib.LLAMA_CONTEXT_TYPE_MTP)
 
@@ -65,12 +73,12 @@ class LibraryContext:
             lib.llama_batch_ext_set_pos(batch, row, ctypes.c_int32(position))
             lib.llama_batch_ext_set_output_logits(batch, row, True)
         if hidden is not None:
-            state = lib.llama_embd(hidden.ctypes.data_as(ctypes.POINTER(ctypes.c_float)), 1, HIDDEN)
+            state = lib.llama_embd(hidden.ctypes.data_as(ctypes.POINTER(ctypes.c_float)), 1, self.width)
             assert lib.llama_batch_ext_set_embd_state(batch, row, state)
         assert lib.llama_process(self.handle, lib.LLAMA_PROCESS_TYPE_DECODE, batch) == 0
         lib.llama_batch_ext_free(batch)
         logits, state = lib.llama_get_logits_ith(self.handle, row), lib.llama_get_embeddings_nextn_ith(self.handle, row)
-        return np.ctypeslib.as_array(logits, (VOCABULARY,)).copy(), np.ctypeslib.as_array(state, (HIDDEN,)).copy()
+        return np.ctypeslib.as_array(logits, (VOCABULARY,)).copy(), np.ctypeslib.as_array(state, (self.width,)).copy()
 
 
 def library_logits(source):
@@ -93,7 +101,13 @@ def library_logits(source):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("architecture", "tied", "own_graphs"), [*((name, False, True) for name in ARCHITECTURES), ("qwen35", True, False)]
+    ("architecture", "tied", "own_graphs"),
+    [
+        *((name, False, True) for name in (*LISTED_HEADS, *SURVEYED)),
+        ("qwen35", True, False),
+        ("mimo-v2.5", False, False),
+        ("qwen3.8-flash-next", False, False),
+    ],
 )
 def test_the_heads_logits_are_those_of_the_librarys_own_head(tmp_path, monkeypatch, architecture, tied, own_graphs):
     source, model = stored(tmp_path, architecture, tied=tied)
@@ -101,7 +115,9 @@ def test_the_heads_logits_are_those_of_the_librarys_own_head(tmp_path, monkeypat
     monkeypatch.setattr(draft_head, "draw", lambda logits, *rest: seen.append(logits[0]) or draw(logits, *rest))
     monkeypatch.setattr(stage_module, "supports", lambda _feature: own_graphs)  # else it computes as on a GPU
     first = LlamaStage(model.path, LayerRange(0, 2), threads=1, kv_bytes=16 * MB)
-    last = LlamaStage(model.path, LayerRange(2, 5), threads=1, kv_bytes=16 * MB, cuts=[3], draft_head=True)
+    last = LlamaStage(
+        model.path, LayerRange(2, model.spec.num_layers), threads=1, kv_bytes=16 * MB, cuts=[3], draft_head=True
+    )
     states, wanted = [each.state(each.layers) for each in (first, last)], library_logits(source)
 
     def step(start, tokens, drafts, emit=None):
@@ -126,11 +142,14 @@ def test_the_heads_logits_are_those_of_the_librarys_own_head(tmp_path, monkeypat
         check(26, step(24, [*IDS[24:26], 1, 1], 2))
         assert step(26, IDS[26:27], 0) == step(27, IDS[27:29], 0) == ()
         check(30, step(29, [IDS[29], 1], 2))
-        check(30, step(29, IDS[29:30], 2))  # a failover sends a step again
+        if not last.plan.single_rows:  # There, a confirmed token has a pass of its own, which cannot be rolled back.
+            check(30, step(29, IDS[29:30], 2))  # a failover sends a step again
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("architecture", "tied"), [*((name, False) for name in ARCHITECTURES), ("qwen35", True)])
+@pytest.mark.parametrize(
+    ("architecture", "tied"), [*((name, False) for name in (*LISTED_HEADS, *SURVEYED)), ("qwen35", True)]
+)
 def test_with_meshds_kernels_the_head_gives_the_librarys_results_but_for_rounding(
     tmp_path, monkeypatch, architecture, tied
 ):
@@ -138,12 +157,12 @@ def test_with_meshds_kernels_the_head_gives_the_librarys_results_but_for_roundin
     monkeypatch.setattr("meshd.models.gguf.reader._PIECE_BYTES", 1000)  # they end within rows, as a large head's do
     if (kernels := choose_kernels("auto", "").kernels) is None:
         pytest.skip("meshd has no kernels for this processor")
-    piece, hidden = draft_head_slice(model.path), np.random.default_rng(1).standard_normal((9, HIDDEN), np.float32)
-    rows = list(zip(IDS, hidden, strict=False))
+    piece = draft_head_slice(model.path)
     with (
         closing(HeadContext(Model(piece, draft_head=True))) as library,
         closing(PackedHeadContext(piece, kernels, threads=1)) as ours,
     ):
+        rows = list(zip(IDS, np.random.default_rng(1).standard_normal((9, ours.width), np.float32), strict=False))
         for sequence, start, end in ((0, 0, 1), (0, 1, 5), (3, 0, 4), (0, 5, 6), (3, 4, 8), (0, 6, 9)):
             wanted, got = (each.run(sequence, start, rows[start:end], 1) for each in (library, ours))
             for theirs, own in zip(wanted, got, strict=True):
@@ -151,9 +170,13 @@ def test_with_meshds_kernels_the_head_gives_the_librarys_results_but_for_roundin
 
 
 @pytest.mark.slow
-def test_the_head_follows_more_answers_and_longer_ones_than_its_cache_holds(tmp_path):
-    _, model = stored(tmp_path)
-    head, hidden = draft_head.DraftHead(model.path, WHOLE, threads=1, copied=False), np.ones((1, HIDDEN), "f")
+@pytest.mark.parametrize(
+    ("architecture", "width"),
+    [("qwen35", HIDDEN), ("mimo-v2.5", 64), ("glm-5.3-flash", 64), ("qwen3.8-flash-next", 256)],
+)
+def test_the_head_follows_more_answers_and_longer_ones_than_its_cache_holds(tmp_path, architecture, width):
+    _, model = stored(tmp_path, architecture)
+    head, hidden = draft_head.DraftHead(model.path, WHOLE, threads=1, copied=False), np.ones((1, width), "f")
     with closing(head):
         head.use(fits=True)
         steps = [(str(n), 7, 1) for n in range(2 * draft_head.SESSIONS)]

@@ -1,5 +1,7 @@
 """A room guesses with the model's own head, which the last stages get from a neighbour."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 
@@ -7,14 +9,16 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 
 from meshd.cli.local_room import LocalRoom
 from meshd.models.formats.sidecars import DRAFT_HEAD
+from tests.models.real_shapes import write_narrow
 from tests.models.tiny_gguf import tiny_gguf
-from tests.released.checkout import SECOND_RELEASE, code_from, export
+from tests.released.checkout import SECOND_RELEASE, SEVENTH_RELEASE, code_from, export
 from tests.rooms import PATIENCE_S, pulled, serving, streamed, until
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 
 FLAGS = ["--threads", "1", "--capacity-mb", "200"]
 ASK = {"prompt": None, "tokens": np.random.default_rng(1).integers(3, 250, 30).tolist(), "temperature": 1.0, "seed": 5}
+SURVEYED = ("glm-4.7-flash", "glm-5.2", "mimo-v2.5", "qwen3.8-flash-next", "nemotron-3.5-lightning")
 
 
 def store_of(folder, architecture):
@@ -76,3 +80,30 @@ def test_a_released_node_fetches_such_a_model_and_serves_it_beside_the_head(tmp_
         with room.client("old") as old, room.client("ours") as ours:
             plain = streamed(ours, **ASK, drafts=False)
             assert streamed(old, **ASK).tokens == streamed(ours, **ASK).tokens == plain.tokens
+
+
+@pytest.mark.parametrize(
+    "family", ["glm-5.3-flash", *(pytest.param(name, marks=pytest.mark.soak) for name in SURVEYED)]
+)
+def test_a_released_node_ignores_a_surveyed_head_and_takes_over_from_the_node_that_runs_it(tmp_path, family):
+    store = pulled(write_narrow(family, tmp_path / "tiny.gguf", 8, head=True))
+    (tmp_path / "released").mkdir()
+    with LocalRoom("tiny", store=store, common=FLAGS) as room:
+        room.add("first", "--layers", "0..2")
+        room.store = None
+        room.add("last", "--layers", "2..8")
+        with code_from(export(SEVENTH_RELEASE, tmp_path / "released")):
+            room.add("old", "--layers", "2..8")
+        room.wait(nodes=3, replicas=1, timeout_s=PATIENCE_S)
+        serving(room, "first", (0, 2, 1), (2, 8, 2))
+        with room.client("first") as client:
+            ask = partial(streamed, client, **ASK, max_tokens=300)
+            plain = ask(route=["first", "last"], drafts=False)
+            drafted, on_old = ask(route=["first", "last"]), ask(route=["first", "old"])
+            killed = ask(route=["first", "last"], strike=lambda _names: room.kill("last"), after=5)
+        assert not list(room.nodes["old"].home.rglob(DRAFT_HEAD.file))
+        assert not list(room.nodes["last"].home.rglob("layer-00000.safetensors"))
+    assert drafted.tokens == on_old.tokens == killed.tokens == plain.tokens
+    assert drafted.final["drafts"]["source"] == "head"
+    assert on_old.final["drafts"]["source"] != "head"
+    assert killed.final["recoveries"]

@@ -16,6 +16,7 @@ import numpy as np
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import COMPUTE, F32, Array, CpuBackend, GgmlTensor, Graph
 from meshd.inference.llama_engine.graph.known_nodes import is_known_as
+from meshd.inference.llama_engine.graph.passes import joined_outputs
 from meshd.inference.llama_engine.graph.program import Program
 from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 from meshd.inference.llama_engine.kernels.native import Scratch
@@ -98,7 +99,7 @@ class Lockstep(NodeRule):
             key = next((operands.key for operands in paused.values()), None)
             if ready := [steps for steps, operands in paused.items() if operands.key == key]:
                 self._multiply([paused.pop(steps) for steps in ready], rules)
-        return np.concatenate([program.take_output() for program in programs])
+        return joined_outputs(program.take_output() for program in programs)
 
     def _multiply(self, batch: Sequence[_Operands], rules: Callable[[], list[NodeRule]]) -> None:
         rows = sum(operands.node.ne[1] for operands in batch)

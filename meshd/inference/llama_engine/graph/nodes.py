@@ -10,7 +10,7 @@ from typing import Final
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import VIEW_OPERATORS, GgmlTensor, factor_of, function, operator
 from meshd.inference.llama_engine.graph.passage import RangePorts, upstream
-from meshd.inference.llama_engine.graph.passes import GraphPart
+from meshd.inference.llama_engine.graph.passes import HIDDEN_STATES, GraphPart
 
 BLOCK_NUMBER: Final = re.compile(r"(?:(?<=^blk\.)|(?<=_l))\d+(?=\.|$)")
 """This pattern matches the layer number in the name of a weight or cache tensor."""
@@ -61,6 +61,8 @@ def _nodes_for_range(part: GraphPart, passage: RangePorts, graph: dict[int, Ggml
     writes = _cache_writes(graph, passage.blocks)
     stops = {named[name] for name in entries}
     roots = [*stops, *writes, *(named[name] for name in results)]
+    if part.hidden:  # The logits may not depend on it, because it may be a separate view.
+        roots += [address for address, node in graph.items() if node.name in HIDDEN_STATES]
     used = upstream(roots, lambda address: (source for source in graph[address].src if source in graph), stops)
     return [node for address, node in with_factors(graph, passage).items() if address in used]
 

@@ -7,9 +7,11 @@ compiler.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
+
+import numpy as np
 
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.graph.passage import RangePorts
@@ -17,8 +19,8 @@ from meshd.inference.llama_engine.graph.rules import NodeRule
 
 LOGITS: Final = "result_output"
 """llama.cpp gives this name to the graph's last node, which holds the logits."""
-HIDDEN_STATE: Final = b"result_norm"
-"""llama.cpp gives this name to the final hidden state, from which the logits are computed."""
+HIDDEN_STATES: Final = (b"h_nextn", b"result_norm")
+"""A draft head reads the first node with one of these names. Most read the final norm, which has only the second."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,3 +81,22 @@ class Evaluator(Protocol):
         ``process`` submits the batch to llama.cpp. If it returns False, nothing is computed and the result is None.
         """
         ...
+
+
+def with_hidden(logits: Array, hidden: Array, tokens: int) -> Array:
+    """Append each row's hidden state to its logits, after a pass of ``tokens`` tokens.
+
+    ``hidden`` has the shape ``[1, rows, width]``, or ``[rows, streams, width]`` with hyper-connections. Some graphs keep
+    a row for every token, and the logits then belong to the last ones.
+    """
+    if not len(logits):
+        return logits
+    rows = len(hidden) if len(hidden) > 1 else min(hidden.shape[1], tokens)
+    return np.hstack((logits, hidden.reshape(rows, -1)[-len(logits) :]))
+
+
+def joined_outputs(outputs: Iterable[Array]) -> Array:
+    """Concatenate the outputs of one or more passes. An empty one may be narrower, because it has no hidden states."""
+    first, *rest = outputs
+    filled = [each for each in (first, *rest) if len(each)] or [first]
+    return filled[0] if len(filled) == 1 else np.concatenate(filled)

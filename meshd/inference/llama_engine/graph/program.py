@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
-import numpy as np
-
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import COMPUTE, VIEW_OPERATORS, Array, CpuBackend, GgmlTensor, Graph, operator
 from meshd.inference.llama_engine.graph.passage import Port, by_node
-from meshd.inference.llama_engine.graph.passes import HIDDEN_STATE, GraphPart
+from meshd.inference.llama_engine.graph.passes import HIDDEN_STATES, GraphPart, with_hidden
 from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 
 
@@ -30,7 +28,8 @@ class Program:
         # These graph nodes are collected until the next Python step, and then become one ggml graph.
         self._waiting: list[GgmlTensor] = []
         entry = part.entry.encode()
-        leaving = {part.leave.encode(), HIDDEN_STATE} if part.hidden else {part.leave.encode()}
+        leave = part.leave.encode()
+        hidden = next((node for node in nodes if node.name in HIDDEN_STATES), None) if part.hidden else None
         no_work = set(map(operator, ("NONE", *VIEW_OPERATORS)))
         last = {node.name: node for node in nodes}
         entries = by_node(part.passage.entries if part.passage else ())
@@ -47,8 +46,10 @@ class Program:
                 self._add(node)
             for port in exits.get(node.name, ()) if is_last else ():
                 self._then(partial(self._rows.leave_at, port, node.rows()))
-            if node.name in leaving:
-                self._then(partial(self._rows.leave, node.name, node.rows()))
+            if node is hidden and all(node.ne):
+                self._then(partial(self._rows.keep_hidden, node.floats()[0]))
+            if node.name == leave:
+                self._then(partial(self._rows.leave, node.rows()))
         self._then(lambda: None)
 
     def _add(self, node: GgmlTensor) -> None:
@@ -95,19 +96,23 @@ class _Rows:
 
     def __init__(self) -> None:
         self.given: Array = None
-        self._found: dict[bytes, Array] = {}  # Outputs are keyed by node name, which several nodes may share.
+        self._output: Array | None = None
+        self._hidden: Array | None = None
 
     def begin(self, given: Array) -> None:
         self.given = given
-        self._found.clear()  # An aborted pass may have left outputs behind.
+        self._output = self._hidden = None  # An aborted pass may have left outputs behind.
 
     def enter(self, memory: Array) -> None:
         if memory.shape != self.given.shape:
             raise EngineFailed(f"llama.cpp split a pass of {len(self.given)} rows")
         memory[:] = self.given
 
-    def leave(self, name: bytes, memory: Array) -> None:
-        self._found[name] = memory.copy()
+    def leave(self, memory: Array) -> None:
+        self._output = memory.copy()
+
+    def keep_hidden(self, memory: Array) -> None:
+        self._hidden = memory.copy()
 
     def enter_at(self, port: Port, memory: Array) -> None:
         if memory.size != len(self.given) * port.width:
@@ -115,13 +120,12 @@ class _Rows:
         memory[:] = self.given[:, port.columns].reshape(memory.shape)
 
     def leave_at(self, port: Port, memory: Array) -> None:
-        if not self._found:
-            self._found[b""] = self.given.copy()
-        self._found[b""][:, port.columns] = memory.reshape(len(self.given), port.width)
+        if self._output is None:
+            self._output = self.given.copy()
+        self._output[:, port.columns] = memory.reshape(len(self.given), port.width)
 
     def take(self) -> Array:
         """Return the outputs and drop the references to them. If a token has logits and a hidden state, the logits come first."""
-        found = list(self._found.values())
-        self._found.clear()
-        self.given = None
-        return found[0] if len(found) == 1 else np.hstack(found[::-1])
+        output = self._output if self._hidden is None else with_hidden(self._output, self._hidden, len(self.given))
+        self.given = self._output = self._hidden = None
+        return output

@@ -15,7 +15,7 @@ from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import COMPUTE, Array, GgmlTensor, function, operator
 from meshd.inference.llama_engine.graph.nodes import cache_buffers, rotate, set_factor
 from meshd.inference.llama_engine.graph.passage import RangePorts, by_node
-from meshd.inference.llama_engine.graph.passes import HIDDEN_STATE, LOGITS, GraphPart, Pass
+from meshd.inference.llama_engine.graph.passes import HIDDEN_STATES, LOGITS, GraphPart, Pass, with_hidden
 from meshd.inference.llama_engine.kernels.node_filter import NodeFilter
 
 _ADDRESS = ctypes.c_void_p
@@ -25,8 +25,8 @@ _SIZE = ctypes.c_size_t
 class GraphTap:
     """Runs forward passes on any device, and writes and reads hidden states in llama.cpp's evaluation callback.
 
-    It relies on ggml's struct layouts only to override M-RoPE positions (`Pass.rotary`). ``node_filter`` limits the
-    callback to the relevant graph nodes, but the class also works if that filter is not installed.
+    It relies on ggml's struct layouts only to override M-RoPE positions (`Pass.rotary`) and to feed a draft head.
+    ``node_filter`` limits the callback to the relevant graph nodes, but the class also works without that filter.
     """
 
     def __init__(self, node_filter: NodeFilter) -> None:
@@ -40,7 +40,8 @@ class GraphTap:
         self._set = function("backend_tensor_set", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
         self._entry = self._leave = self._rotary = b""
         self._later = False
-        self._hidden: list[Array] | None = None  # This is None unless the pass must return hidden states.
+        self._wants_hidden = False
+        self._hidden: Array | None = None
         self._given: Array | None = None
         self._result: Array | None = None
         # This handles the callback during a pass whose inputs and outputs are given by `RangePorts`, and is otherwise
@@ -57,20 +58,21 @@ class GraphTap:
     def _see(self, node: int, ask: bool) -> bool:
         if self._finds_buffers:
             self.cache_buffers |= cache_buffers([GgmlTensor.from_address(node)])
-        if self._divided is not None:
-            return self._divided.see(node, ask)
         name = self._name(node)
+        is_hidden = self._wants_hidden and self._hidden is None and name in HIDDEN_STATES
+        if is_hidden and not ask:
+            self._hidden = self._rows(node).reshape(GgmlTensor.from_address(node).ne[2::-1])
+        if self._divided is not None:
+            return self._divided.see(node, ask) or is_hidden
         if ask:
             if self._rotary and (tensor := GgmlTensor.from_address(node)).op == operator("ROPE"):
                 rotate(tensor, self._rotary)
-            return name in (self._entry, self._leave) or (name == HIDDEN_STATE and self._hidden is not None)
+            return name in (self._entry, self._leave) or is_hidden
         if name == self._entry and self._given is not None and self._size(node) == self._given.nbytes:
             self._set(node, self._given.ctypes.data, 0, self._given.nbytes)
             self._given = None
-        if name == HIDDEN_STATE and self._hidden is not None:
-            self._hidden.append(self._rows(node))
         if name == self._leave and self._given is None:
-            self._result = np.hstack((self._rows(node), *self._hidden)) if self._hidden else self._rows(node)
+            self._result = self._rows(node)
             return self._later
         return True
 
@@ -81,16 +83,23 @@ class GraphTap:
         return rows
 
     def run(self, what: Pass, part: GraphPart, rows: Array, process: Callable[[], bool]) -> Array | None:
+        self._wants_hidden = part.hidden
+        self._hidden = None
+        output = self._output(what, part, rows, process)
+        return output if output is None or self._hidden is None else with_hidden(output, self._hidden, len(rows))
+
+    def _output(self, what: Pass, part: GraphPart, rows: Array, process: Callable[[], bool]) -> Array | None:
         self._divided = None
         self._finds_buffers = what.maps_state
         if part.passage is not None:
             self._divided = _RangeTap(part.passage, rows, logits=bool(part.leave))
-            self._filter.select({LOGITS.encode(), *self._divided.tapped}, scalings=bool(part.passage.factors))
+            names = {LOGITS.encode(), *HIDDEN_STATES, *self._divided.tapped}
+            self._filter.select(names, scalings=bool(part.passage.factors))
             return self._divided.take() if self._checked(process) else None
         self._entry, self._leave, self._later = part.entry.encode(), part.leave.encode(), part.later
-        self._rotary, self._hidden = what.rotary, [] if part.hidden else None
+        self._rotary = what.rotary
         self._given, self._result = np.ascontiguousarray(rows), None
-        self._filter.select((self._entry, self._leave, HIDDEN_STATE), rotations=bool(what.rotary))
+        self._filter.select((self._entry, self._leave, *HIDDEN_STATES), rotations=bool(what.rotary))
         if self._checked(process) and self._result is None:
             raise EngineFailed(f"llama.cpp did not compute {len(rows)} rows from {part.entry} to {part.leave}")
         return self._result
@@ -127,7 +136,8 @@ class _RangeTap:
     def see(self, address: int, ask: bool) -> bool:
         node = GgmlTensor.from_address(address)
         if not ask:
-            self._exchange(address, node)
+            if node.name in self.tapped:
+                self._exchange(address, node)
             return True
         set_factor(node, self._factors)
         # The flag is set on every pass, because llama.cpp may reuse the graph for a pass that needs logits.

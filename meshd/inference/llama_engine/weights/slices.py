@@ -32,7 +32,6 @@ from meshd.models.gguf.architectures import (
     BlockLayout,
     GgufFacts,
     architecture_of,
-    attention_layers,
     attention_widths,
     division_of,
     has_table,
@@ -44,7 +43,8 @@ from meshd.models.gguf.architectures import (
 )
 from meshd.models.gguf.assistant import ASSISTANT
 from meshd.models.gguf.division import TABLE
-from meshd.models.gguf.reader import open_gguf
+from meshd.models.gguf.draft_head import head_metadata, loaded_name
+from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
 from meshd.models.gguf.tensor_types import BLOCKS, TYPES
 from meshd.models.gguf.writer import Part, write_gguf
 from meshd.models.storage.store import SLICE_FILES, ModelStore
@@ -155,29 +155,38 @@ def cut_slice(
 def draft_head_slice(folder: Path) -> GgufSlice:
     """Describe the model's draft head, embedding table and output matrix as a standalone GGUF.
 
-    llama.cpp loads the head as the MTP block of a one-layer model, whose own layer tensors may be missing.
+    llama.cpp loads the head as the MTP block of a model whose own layers are missing.
     """
     with disk_errors(folder):
-        facts, block = read_facts(folder), open_gguf(folder / DRAFT_HEAD.file).tensors
-        outer = open_folder(folder).checkpoint.need([name for name in facts.types if not name.startswith("blk.")])
+        facts = read_facts(folder)
+        file = open_gguf(folder / DRAFT_HEAD.file)
+        model = facts.values
+        parts = [_head_part(loaded_name(model, each.name), each) for each in file.tensors]
+        own = {part.name for part in parts}
+        names = [name for name in facts.types if name not in own and not name.startswith(("blk.", TABLE))]
+        outer = open_folder(folder).checkpoint.need(names)
         reader = WeightReader(folder, outer)
-    parts = [stored_part(facts, folder, tensor, reader) for tensor in outer]
-    parts += [
-        Part(f"blk.1.{each.name}", TYPES[each.kind], each.shape, each.pieces, (each.file, each.start)) for each in block
-    ]
-    metadata = _metadata(facts, BlockLayout((attention_layers(facts.values)[-1],) * 2, range(1, 2)), parts)
-    return GgufSlice(folder, metadata | {f"{facts.architecture}.nextn_predict_layers": ("UINT32", 1)}, parts)
+    parts += [stored_part(facts, folder, tensor, reader) for tensor in outer]
+    last_layer = BlockLayout((layer_count(model) - 1,), range(1))
+    parts += [part for part in _shared(facts, last_layer) if not part.name.startswith(TABLE)]
+    metadata = head_metadata(_typed_metadata(file) or facts.metadata, model)
+    return GgufSlice(folder, metadata | without_tokenizer(facts.architecture, parts), parts)
 
 
 def assistant_slice(folder: Path) -> GgufSlice:
     """Describe Gemma 4's draft head, which is a small model with its own architecture, as a standalone GGUF."""
     with disk_errors(folder):
         file = open_gguf(folder / DRAFT_HEAD.file)
-    parts = [
-        Part(each.name, TYPES[each.kind], each.shape, each.pieces, (each.file, each.start)) for each in file.tensors
-    ]
-    metadata = {key: (file.types[key], value) for key, value in file.metadata.items()}
-    return GgufSlice(folder, metadata | without_tokenizer(ASSISTANT, parts), parts)
+    parts = [_head_part(each.name, each) for each in file.tensors]
+    return GgufSlice(folder, _typed_metadata(file) | without_tokenizer(ASSISTANT, parts), parts)
+
+
+def _head_part(name: str, tensor: GgufTensor) -> Part:
+    return Part(name, TYPES[tensor.kind], tensor.shape, tensor.pieces, (tensor.file, tensor.start))
+
+
+def _typed_metadata(file: Gguf) -> dict[str, tuple[str, Any]]:
+    return {key: (file.types[key], value) for key, value in file.metadata.items()}
 
 
 def placeholder_slice(folder: Path, layers: LayerRange) -> GgufSlice:
