@@ -13,6 +13,7 @@ from meshd.inference.llama_engine.conformance.assumptions import Feature
 from meshd.inference.llama_engine.conformance.verdict import supports
 from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
 from meshd.inference.llama_engine.kv.deferring import DeferringKv, StatesRefused
+from meshd.inference.llama_engine.kv.deferring_swapped import DeferringSwappedKv
 from meshd.inference.llama_engine.kv.interface import SegmentKv
 from meshd.inference.llama_engine.kv.memory import CellMemory, KvMemory, PagedMemory, WindowMemory
 from meshd.inference.llama_engine.kv.paged_pool import PagedPool
@@ -68,14 +69,13 @@ def _weights_in_memory(piece: GgufSlice, settings: SegmentSettings) -> SegmentWe
 
 def _kv(blocks: SegmentBlocks, weights: SegmentWeights, settings: SegmentSettings) -> SegmentKv:
     survey = survey_of(settings.metadata)
-    if survey and survey.own_caches:
-        return SwappedKv(blocks, weights, settings)
+    own_caches = bool(survey and survey.own_caches)
     if not architecture_of(settings.metadata).recurrent:
-        return PlainKv(blocks, weights, settings)
+        return (SwappedKv if own_caches else PlainKv)(blocks, weights, settings)
     if settings.backend and supports(Feature.STATE_MOVES):
         with suppress(StatesRefused):  # `calibration.py` warns about the fallback.
-            return DeferringKv(blocks, weights, settings, settings.backend)
-    return ReorderedKv(blocks, weights, settings)
+            return (DeferringSwappedKv if own_caches else DeferringKv)(blocks, weights, settings, settings.backend)
+    return (SwappedKv if own_caches else ReorderedKv)(blocks, weights, settings)
 
 
 def sessions_for(
@@ -95,6 +95,6 @@ def sessions_for(
         return memory, partial(SlidingWindowState, memory)
     else:
         memory = PagedMemory(plan, segments, kv.pool, plan.cost, kv_bytes)
-    if isinstance(kv, DeferringKv) and kv.defers:
-        return memory, partial(DeferringState, memory, kv)
+    if all(isinstance(each.kv, DeferringKv) and each.kv.defers for each in segments):
+        return memory, partial(DeferringState, memory)
     return memory, partial(RecomputingState if isinstance(kv, RecurrentKv) else LlamaState, memory)

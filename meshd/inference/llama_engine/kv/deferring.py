@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 import numpy as np
@@ -10,7 +10,7 @@ import numpy as np
 from meshd.inference.llama_engine.ggml import Array, CpuBackend, GgmlTensor
 from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
 from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
-from meshd.inference.llama_engine.graph.recurrences import state_writes
+from meshd.inference.llama_engine.graph.recurrences import Recurrence, state_writes
 from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.graph.state_cells import StateCells, has_known_moves
 from meshd.inference.llama_engine.kv.recurrent import RecurrentKv
@@ -21,8 +21,8 @@ from meshd.inference.worker.copying_stage import Bytes, StateRows
 from meshd.models.gguf.architectures import attention_layers
 from meshd.vocabulary import LayerRange
 
-# A layer's recurrent state snapshot consists of two cache tensors, and the one with this name prefix comes last.
-_LAST_CACHE: Final = b"cache_s"
+# A layer's snapshot begins with the cache of its convolution. The caches with these name prefixes follow, in this order.
+_LATER_CACHES: Final = (b"cache_ple", b"cache_s")
 
 
 class StatesRefused(Exception):
@@ -44,13 +44,17 @@ class DeferringKv(RecurrentKv):
     ) -> None:
         super().__init__(blocks, weights, settings)
         self._updates = DeferredUpdates(backend, settings.kernels)
-        self.defers = bool(attention_layers(settings.metadata))
+        self._knows_updates = True
         for rows in (2, 1):
             graph = self.pool.context.record([0] * rows)
             if not has_known_moves(graph):
                 self.close()
                 raise StatesRefused
-            self.defers = self.defers and bool(state_writes(graph))
+            self._knows_updates = self._knows_updates and bool(state_writes(graph))
+
+    @property
+    def defers(self) -> bool:
+        return self._knows_updates and bool(attention_layers(self._settings.metadata))
 
     @property
     def deferred_bytes(self) -> int:
@@ -82,9 +86,9 @@ class DeferringKv(RecurrentKv):
     def snapshots(self, sequence: int, position: int, holder: int, /) -> dict[int, Bytes]:
         found = super().snapshots(sequence, position, holder)
         updates = self.deferred(holder) or Updates(position, position)
-        for recurrence, inputs in updates.between(updates.start, position).inputs.items():
-            values = np.frombuffer(found[recurrence.block], np.float32)
-            cell = values[-recurrence.cell_size :] if recurrence.cache.startswith(_LAST_CACHE) else values
+        due = updates.between(updates.start, position).inputs
+        for recurrence, inputs in due.items():
+            cell = np.frombuffer(found[recurrence.block], np.float32)[_offset_in_snapshot(recurrence, due) :]
             recurrence.advance(cell[recurrence.part], inputs)
         return found
 
@@ -99,3 +103,13 @@ class DeferringKv(RecurrentKv):
             UpdateRule(self._updates, cells, graph, defers=bool(what.undoable)),
             *super()._rules(what, graph),
         ]
+
+
+def _offset_in_snapshot(recurrence: Recurrence, recurrences: Iterable[Recurrence]) -> int:
+    """Return the number of values that precede an operator's cache in its layer's snapshot."""
+
+    def rank(each: Recurrence) -> int:
+        return next((place for place, name in enumerate(_LATER_CACHES) if each.cache.startswith(name)), -1)
+
+    earlier = (each for each in recurrences if each.block == recurrence.block and rank(each) < rank(recurrence))
+    return sum({each.cache: each.cell_size for each in earlier}.values())

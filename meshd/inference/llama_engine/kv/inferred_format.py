@@ -240,6 +240,12 @@ class WholeFormat(InferredFormat):
         """Raise EngineFailed unless ``data`` has the size and the cell order of a state of ``tokens`` tokens."""
         _check_state(locate(self._fields, tokens), data, tokens)
 
+    def set_end(self, checkpoint: Array, tokens: int) -> None:
+        """Label a partial state that has no sliding window as that of a session of ``tokens`` tokens."""
+        for field, span in locate(self._partial, tokens):
+            if isinstance(field, Number):
+                checkpoint[span].view("<i4")[0] = tokens // field.ratio + field.offset
+
     def plane_rows(self, tokens: int, start: int, end: int) -> list[WantedRows]:
         """Return the tensor data that `planes` reads."""
         tensors = self._tensors(tokens, self._in_plane)
@@ -262,7 +268,7 @@ class WholeFormat(InferredFormat):
     def snapshots(self, data: Array, tokens: int, position: int, checkpoint: Array | None) -> dict[int, Bytes]:
         """Return each block's snapshot at ``position``. ``data`` is the whole state, which has ``tokens`` tokens.
 
-        ``checkpoint`` is the partial state at that position, and may be None if the whole state ends there.
+        ``checkpoint`` is the partial state for that position, or None to use the one within the whole state.
         """
         found = [
             (tensor, tensor.view(data[span])[_latest_row(tensor, position)])
@@ -270,8 +276,9 @@ class WholeFormat(InferredFormat):
             if tensor.ratio > 1
         ]
         source = data if checkpoint is None else checkpoint
-        located = locate(self._fields if checkpoint is None else self._partial, position)
-        _check_state(located, source, position)
+        end = tokens if checkpoint is None else position
+        located = locate(self._fields if checkpoint is None else self._partial, end)
+        _check_state(located, source, end)
         for field, span in located:
             if isinstance(field, SavedTensor) and field.key not in self._in_plane:
                 found.append((field, field.view(source[span])))

@@ -3,7 +3,7 @@
     PlainKv      plain.py      The layers keep only keys and values.
     ReorderedKv  recurrent.py  Some layers keep one recurrent state per sequence, which llama.cpp moves between cells.
     DeferringKv  deferring.py  meshd computes the graph, and draft tokens leave the recurrent state unchanged.
-    SwappedKv    swapped.py    llama.cpp holds one sequence at a time.
+    SwappedKv    swapped.py    llama.cpp holds one sequence at a time. `deferring_swapped.py` combines the last two.
 
 `variants.py` chooses the implementation, along with the stage's budget (`memory.py`) and session class (`states.py`).
 Two things are chosen independently: the data type (`value_types.py`), and whether the keys and values are in meshd's

@@ -13,7 +13,7 @@ The classes differ in which positions a session can roll back to:
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Self
+from typing import Self, cast
 
 from meshd.errors import Busy, NeedRows
 from meshd.inference.llama_engine.ggml import Array
@@ -298,33 +298,39 @@ class DeferringState(RecurrentState):
 
     defers = True
 
-    def __init__(self, memory: KvMemory, kv: DeferringKv, layers: LayerRange) -> None:
-        super().__init__(memory, layers)
-        self._kv = kv
-
     def reach(self, end: int) -> int:
         end = min(end, self.have)
         return end if self._can_undo_to(end) else super().reach(end)
 
     def before_pass(self, item: Item, *, alone: bool) -> None:
-        deferred = self._kv.deferred(self.sequence)
-        self._keep_if_due(deferred.start if deferred else item.start, item, alone=alone, guesses=False)
+        # An aborted pass can leave the segments' states at different positions, and no checkpoint is possible then.
+        position, *others = {item.start if start is None else start for start in self._first_deferred}
+        if not others:
+            self._keep_if_due(position, item, alone=alone, guesses=False)
+
+    @property
+    def _caches(self) -> list[DeferringKv]:
+        return [cast(DeferringKv, segment.kv) for segment in self._memory.segments.of(self.layers)]
+
+    @property
+    def _first_deferred(self) -> list[int | None]:
+        """The position of each segment's first deferred update, or None for a segment that defers none."""
+        return [updates.start if (updates := kv.deferred(self.sequence)) else None for kv in self._caches]
 
     @property
     def _is_up_to_date(self) -> bool:
-        deferred = self._kv.deferred(self.sequence)
-        return deferred is None or deferred.start == self.have
+        return all(start in (None, self.have) for start in self._first_deferred)
 
     def _cut(self, sequence: int, n: int) -> None:
         if self._can_undo_to(n):
             self.have = n
-            self._kv.undo(sequence, n)
+            for kv in self._caches:
+                kv.undo(sequence, n)
         else:
             super()._cut(sequence, n)
 
     def _can_undo_to(self, end: int) -> bool:
-        deferred = self._kv.deferred(self.sequence)
-        return deferred is not None and end >= max(1, deferred.start)
+        return all(start is not None and end >= max(1, start) for start in self._first_deferred)
 
 
 class RecomputingState(RecurrentState):

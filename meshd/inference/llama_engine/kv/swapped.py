@@ -18,10 +18,10 @@ from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
 from meshd.inference.llama_engine.graph.cell_lists import CellLists, can_take_list
 from meshd.inference.llama_engine.graph.lockstep import Lockstep
 from meshd.inference.llama_engine.graph.matmul import MAX_DECODE_ROWS
-from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
+from meshd.inference.llama_engine.graph.passes import GraphPart, Pass, joined_outputs
 from meshd.inference.llama_engine.graph.program import Program
 from meshd.inference.llama_engine.graph.rules import NodeRule
-from meshd.inference.llama_engine.kv.cell_pool import PASS_ROWS, CellPool
+from meshd.inference.llama_engine.kv.cell_pool import PASS_ROWS, CellPool, PoolShape
 from meshd.inference.llama_engine.kv.inferred_format import WholeFormat, ids_to_planes
 from meshd.inference.llama_engine.kv.parked_sessions import CHUNK_TOKENS, ParkedSession, ParkedSessions
 from meshd.inference.llama_engine.kv.recurrent import RecurrentKv
@@ -69,23 +69,16 @@ class SwappedKv(RecurrentKv):
 
     def _run_batch(self, lockstep: Lockstep, what: Pass, part: GraphPart, rows: Array, wanted: list[bool]) -> Array:
         """Run a pass in which each row belongs to a different session."""
-        rotary = np.frombuffer(what.rotary, np.int32).reshape(-1, len(rows))
-        passes = [
-            Pass(
-                sequences=[sequence],
-                positions=[what.positions[row]],
-                tokens=what.tokens[row : row + 1],
-                rotary=rotary[:, row].tobytes(),
-            )
-            for row, sequence in enumerate(what.sequences)
-        ]
-        inputs = np.split(rows, len(rows))
         if not all(self.pool.provide_decode_context(each, 1, self._new_decode_context) for each in what.sequences):
-            return np.concatenate([self.run(own, part, inputs[row], [wanted[row]]) for row, own in enumerate(passes)])
-        programs = [
-            self._begin_decode(replace(own, matmul=lockstep), part, [wanted[row]]) for row, own in enumerate(passes)
-        ]
-        return lockstep.run(programs, inputs, partial(self._weights.rules, what))
+            return self._run_in_turns(what, part, rows, wanted)
+        passes = enumerate(_single_row_passes(what))
+        programs = [self._begin_decode(replace(own, matmul=lockstep), part, [wanted[row]]) for row, own in passes]
+        return lockstep.run(programs, np.split(rows, len(rows)), partial(self._weights.rules, what))
+
+    def _run_in_turns(self, what: Pass, part: GraphPart, rows: Array, wanted: list[bool]) -> Array:
+        """Run each row in a pass of its own."""
+        passes = enumerate(_single_row_passes(what))
+        return joined_outputs(self.run(own, part, rows[row : row + 1], [wanted[row]]) for row, own in passes)
 
     def _begin_decode(self, what: Pass, part: GraphPart, wanted: list[bool]) -> Program:
         """Append a session's tokens in its decode context, and return the program that computes them."""
@@ -124,8 +117,10 @@ class SwappedKv(RecurrentKv):
 
     def _new_pool(self) -> CellPool:
         settings = self._settings
-        shape = replace(self._pool_shape(), attention_span=self._window)
-        return SwappingPool(self._new_context, shape, settings.most_cells, settings.folder)
+        return SwappingPool(self._new_context, self._pool_shape(), settings.most_cells, settings.folder)
+
+    def _pool_shape(self) -> PoolShape:
+        return replace(super()._pool_shape(), attention_span=self._window)
 
     def _context_maker(self, cells: int) -> partial[Context]:
         return partial(super()._context_maker(cells), sessions=1)
@@ -236,3 +231,18 @@ class SwappedKv(RecurrentKv):
         """Return the whole and the partial state of a sequence that has ``token`` at ``positions``."""
         with self._sample_sequence(positions, token) as sequence:
             return [StateSample(self.pool.context.map_sequence(sequence, partly=partly)) for partly in (False, True)]
+
+
+def _single_row_passes(what: Pass) -> list[Pass]:
+    """Split a pass in which each row belongs to a different session."""
+    rotary = np.frombuffer(what.rotary, np.int32).reshape(-1, len(what.sequences))
+    return [
+        Pass(
+            sequences=[sequence],
+            positions=[what.positions[row]],
+            tokens=what.tokens[row : row + 1],
+            rotary=rotary[:, row].tobytes(),
+            undoable={sequence: what.undoable[sequence]} if sequence in what.undoable else {},
+        )
+        for row, sequence in enumerate(what.sequences)
+    ]

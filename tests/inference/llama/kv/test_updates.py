@@ -19,6 +19,7 @@ from meshd.models.formats.manifest import read_manifest
 from meshd.vocabulary import MB, LayerRange
 from tests.inference.llama.exactness import copy_of, enlarge
 from tests.models.library_ggufs import library_ggufs
+from tests.models.real_shapes import write_narrow
 from tests.models.tiny_gguf import stored, tiny_gguf
 
 pytestmark = pytest.mark.gguf
@@ -27,16 +28,23 @@ PROMPT, END = 20, 60
 TEXTS = np.random.default_rng(5).integers(3, 99, (3, END + 20))
 
 
-def loaded(folder, kernels="auto", threads=1):
+def loaded(folder, kernels="auto", threads=1, cuts=()):
     chosen = choose_kernels(kernels, "").kernels
     whole = read_manifest(folder).spec.whole
-    return closing(LlamaStage(folder, whole, threads=threads, kv_bytes=256 * MB, kernels=chosen))
+    return closing(LlamaStage(folder, whole, threads=threads, kv_bytes=256 * MB, kernels=chosen, cuts=cuts))
 
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
     place = tmp_path_factory.mktemp("updates")
     return stored(tiny_gguf(place / "tiny.gguf", "qwen35"), place / "m")
+
+
+@pytest.fixture(scope="module", params=["glm-5.3-flash", "qwen3.8-flash-next", "kimi-k3.1"])
+def own_caches(request, tmp_path_factory):
+    """A model whose llama.cpp context holds one session. Its responses reach sparse attention."""
+    place = tmp_path_factory.mktemp("updates")
+    return stored(write_narrow(request.param, place / "narrow.gguf", 8, top_k=32), place / "m")
 
 
 @pytest.fixture
@@ -119,6 +127,44 @@ def test_wrong_guesses_change_no_bit_and_no_row_is_computed_again(
         assert_guesses_change_nothing(stage, cut=2)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("kernels", "cuts"), [("auto", ()), ("auto", [4]), ("library", [4])])
+def test_models_with_a_context_for_each_session_recompute_no_row_either(own_caches, monkeypatch, kernels, cuts):
+    monkeypatch.delattr(LlamaStage, "_redo")
+    with loaded(own_caches, kernels, cuts=cuts) as stage:
+        assert_guesses_change_nothing(stage, cut=4)
+
+
+@pytest.mark.slow
+def test_a_session_of_such_a_model_can_be_cached_and_copied_at_any_draft_token(own_caches):
+    with loaded(own_caches, cuts=[4]) as stage:
+        assert_copies_have_the_guesses(stage)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", [0, 150, 600])
+def test_a_withdrawn_pass_leaves_the_segments_of_such_a_model_in_step(own_caches, nodes):
+    with loaded(own_caches, cuts=[4]) as stage:
+        assert_withdrawal_changes_nothing(stage, nodes)
+
+
+@pytest.mark.slow
+def test_a_chat_of_such_a_model_is_parked_with_its_deferred_updates(own_caches):
+    with loaded(own_caches) as stage:
+        _, truth = plain(stage, TEXTS[0])
+        chats = [plain(stage, TEXTS[0, :PROMPT])[0] for _ in range(2)]
+        for chat in chats:
+            window(stage, chat, PROMPT)
+            window(stage, chat, PROMPT + 2)
+            chat.retire()
+        plain(stage, TEXTS[1])
+        assert stage.memory.segments.first.kv.pool.parked_as(chats[0].sequence)
+        np.testing.assert_array_equal(window(stage, chats[0], PROMPT + 6), truth[PROMPT + 6 :][:4])
+        chats[0].truncate(PROMPT + 1)
+        assert chats[0].have == PROMPT
+        np.testing.assert_array_equal(window(stage, chats[0], PROMPT), truth[PROMPT:][:4])
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("name", ["nemotron_h", "granitehybrid", "jamba", "falcon-h1", "lfm2", "kimi-linear"])
 def test_other_kinds_of_recurrent_layers_defer_their_updates_too(tmp_path, monkeypatch, name):
@@ -166,6 +212,10 @@ def assert_copies_have_the_guesses(stage):
 
 @pytest.mark.parametrize("nodes", [0, 40, 150])
 def test_guesses_that_are_withdrawn_in_their_pass_leave_all_layers_in_step(stage, nodes):
+    assert_withdrawal_changes_nothing(stage, nodes)
+
+
+def assert_withdrawal_changes_nothing(stage, nodes):
     """The pass applies two updates, and moves the state away from a checkpoint."""
     _, truth = plain(stage, TEXTS[0])
     state, _ = plain(stage, TEXTS[0, :PROMPT])
