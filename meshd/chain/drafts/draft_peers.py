@@ -13,8 +13,8 @@ import trio
 
 from meshd.chain.drafts.drafter import DraftLatency, ModelDrafter
 from meshd.chain.drafts.remote_drafter import RemoteDrafter, invite
-from meshd.chain.routing.cost import HOP_OVERHEAD_S, Pace, RequestShape, head_layers, route_cost
-from meshd.chain.routing.draft_plan import DEFAULT_ACCEPTANCE_RATE, DEFAULT_DRAFT_COST, speculative_token_s
+from meshd.chain.routing.cost import RequestShape, head_layers, remote_draft_s, round_trip_s, route_cost
+from meshd.chain.routing.draft_plan import DEFAULT_ACCEPTANCE_RATE, speculative_token_s
 from meshd.directory import Directory, Member, Roster
 from meshd.errors import MeshdError
 from meshd.links.interface import Links
@@ -42,13 +42,6 @@ def rank_draft_nodes(
     me = directory.self_id
     members = {member.node_id: member for member in directory.peers if _can_draft(member, spec.digest)}
     cost = route_cost(directory, route, RequestShape(head_layers=head_layers(spec)))
-    own_claim = directory.me.advert.capability.layer_ms_1 if directory.me else 0.0
-
-    def draft_token_s(member: Member) -> float:
-        claim = member.advert.capability.layer_ms_1
-        if me in known_s:
-            return known_s[me] * (claim / own_claim if claim and own_claim else 1.0) + round_trip_s(member)
-        return DEFAULT_DRAFT_COST * Pace.expected(member).token_s * spec.num_layers + round_trip_s(member)
 
     def token_s(node: NodeId, seconds: float, others: int) -> tuple[float, float]:
         # On a busy node, each draft token waits for a step of another request.
@@ -60,18 +53,13 @@ def rank_draft_nodes(
         return speculative_token_s(cost, DEFAULT_ACCEPTANCE_RATE, guess_s, drafting, way_s=way_s), guess_s
 
     own = token_s(me, known_s.get(me, 0.0), 0)
-    peers = {
-        node: token_s(node, known_s.get(node) or draft_token_s(member), member.health.queue_depth)
-        for node, member in members.items()
-    }
+    peers = {}
+    for node, member in members.items():
+        draft_s = known_s.get(node) or remote_draft_s(directory, member, spec, known_s.get(me))
+        peers[node] = token_s(node, draft_s, member.health.queue_depth)
     order = sorted(peers, key=peers.__getitem__)
     better = [node for node in order if _MIN_REMOTE_SPEEDUP * peers[node][0] < own[0]]
     return [*better, me, *order[len(better) :]]
-
-
-def round_trip_s(member: Member) -> float:
-    """Return the seconds that the round trip to a peer adds to a draft token."""
-    return HOP_OVERHEAD_S + (member.rtt_ms or 0.0) / 1000
 
 
 def _can_draft(member: Member, digest: str) -> bool:

@@ -19,6 +19,7 @@ import trio
 
 from meshd.background_policy import Activity
 from meshd.chain.embeddings.spread import BatchScheduler, Call, InputBatch, PoolReplica
+from meshd.chain.routing.cost import Pace
 from meshd.chain.routing.offline_holders import explained
 from meshd.directory import Member, Roster
 from meshd.errors import (
@@ -52,7 +53,7 @@ _PROGRESS_INTERVAL_S: Final = STALL_TIMEOUT_S / 12  # A replica checks its engin
 # bad input from crashing engines repeatedly.
 MAX_ENGINE_FAILURES: Final = 3
 _MAX_SLOWDOWN: Final = 20.0  # A long input on a busy device may be this many times slower than advertised.
-_RELAY_MS_PER_TOKEN: Final = 0.001  # This small penalty for peers breaks ties in favour of the local node.
+_RELAY_S_PER_TOKEN: Final = 1e-6  # This small penalty for peers breaks ties in favour of the local node.
 
 
 @dataclass(frozen=True, slots=True)
@@ -276,10 +277,10 @@ class EmbeddingService:
         for member in self._roster.directory.members.values():
             if member.routable and self._offers(member):
                 offer, node = member.advert.offer, member.node_id
-                token_ms = member.advert.capability.layer_ms_64 * offer.num_layers / 64
-                token_ms += _RELAY_MS_PER_TOKEN * (node != self._roster.self_id)
+                token_s = Pace.advertised(member).prefill_s(offer.num_layers, 1)
+                token_s += _RELAY_S_PER_TOKEN * (node != self._roster.self_id)
                 suspect = member.is_suspect
-                found.append(PoolReplica(node, token_ms / 1000, offer.kv_tokens, self._queued[node], suspect))
+                found.append(PoolReplica(node, token_s, offer.kv_tokens, self._queued[node], suspect))
         return found
 
 

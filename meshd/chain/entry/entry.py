@@ -54,7 +54,7 @@ from meshd.chain.request import (
     Timings,
     Tokens,
 )
-from meshd.chain.routing.cost import activation_bytes, head_layers, wire_s
+from meshd.chain.routing.cost import Pace, activation_bytes, head_layers, wire_s
 from meshd.chain.routing.offline_holders import explained
 from meshd.chain.routing.planner import PlannedRoute, Planner
 from meshd.chain.routing.splits import serves_parts
@@ -199,16 +199,15 @@ def _chunk_rows(spec: ModelSpec, directory: Directory, route: Route) -> int:
     cpu_times_s = [0.0]
     for hop in route:
         if member := directory.stage(hop):
-            can = member.advert.capability
-            times_s = gpus_s if can.gpus and not hop.from_disk else cpu_times_s
-            times_s.append(can.layer_ms_64 * len(hop.layers) / 1000.0)
+            times_s = gpus_s if member.advert.capability.gpus and not hop.from_disk else cpu_times_s
+            times_s.append(Pace.advertised(member).prefill_s(len(hop.layers), block_rows))
     if gpus_s:
         row_bytes = spec.hidden_size * WIRE_BYTES["fp32"]
         return gpu_chunk_rows(block_rows, gpu_s=max(gpus_s), processor_s=max(cpu_times_s), row_bytes=row_bytes)
     holders = directory.holders(spec.digest)
     if spec.dtype not in GGUF or len(holders) != 1:
         return block_rows
-    return single_node_chunk_tokens(block_rows, holders[0].advert.capability.layer_ms_64 * spec.num_layers / 1000.0)
+    return single_node_chunk_tokens(block_rows, Pace.advertised(holders[0]).prefill_s(spec.num_layers, block_rows))
 
 
 class _RunningSession:

@@ -11,6 +11,7 @@ from meshd.chain.prefix_cache import thresholds
 from meshd.chain.prefix_cache.kv_space import KvLoad
 from meshd.chain.relay.relay import StateSource
 from meshd.chain.request import GenerationRequest
+from meshd.chain.routing.cost import Pace
 from meshd.chain.steps import pack_ids, tenant_key
 from meshd.chain.transcript import Transcript
 from meshd.directory import Roster
@@ -55,8 +56,8 @@ class WarmRoutes:
         if not self._is_long(request):
             return False
         copying = [member for member in self._roster.directory.holders(spec.digest) if member.advert.offer.layout]
-        layer_ms_64 = max((member.advert.capability.layer_ms_64 for member in copying), default=0.0)
-        return layer_ms_64 * spec.num_layers * len(request.prompt) / 64_000 >= thresholds.SHARE_S
+        times_s = (Pace.advertised(member).prefill_s(spec.num_layers, len(request.prompt)) for member in copying)
+        return max(times_s, default=0.0) >= thresholds.SHARE_S
 
     def _is_long(self, request: GenerationRequest) -> bool:
         is_plain = request.sticky and not (request.forced or request.score_prompt)

@@ -18,7 +18,8 @@ from typing import Final
 from meshd.chain.routing.overclaim import delivered_share
 from meshd.directory import Directory, Member
 from meshd.models.dtypes import CHUNK_ROWS, WIRE_BYTES, wire_dtype
-from meshd.vocabulary import MB, ModelSpec, NodeId, Route, Stride
+from meshd.models.sizes.experts import read_bytes
+from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId, Route, Stride
 
 HOP_OVERHEAD_S: Final = 0.002  # Each daemon on a route adds this much latency to a step.
 # Under pipelined speculation, a daemon also takes CPU time from its busy worker. For each step and each draft token, that
@@ -26,6 +27,7 @@ HOP_OVERHEAD_S: Final = 0.002  # Each daemon on a route adds this much latency t
 DAEMON_COST_BYTES: Final = 32 * MB
 # On a CPU, an extra token in a decode step typically costs this fraction of a single-token pass.
 CPU_ROW_COST: Final = 0.25
+DEFAULT_DRAFT_COST: Final = 0.125  # A draft model's token typically costs this fraction of a target model pass.
 # A link counts as 10 Mbit/s until it is measured, because overrating a link costs far more than underrating it.
 UNKNOWN_BYTES_PER_S: Final = 1.25e6
 # This decode time per layer is assumed for a node that advertises no valid speed. It is typical of a slow laptop.
@@ -77,8 +79,9 @@ class RequestShape:
 
 
 def head_layers(spec: ModelSpec) -> float:
-    """Return the size of the model's output head as a multiple of the size of one layer."""
-    return spec.head_bytes / max(1, spec.layer_bytes[-1])
+    """Return the cost of the model's output head in layers. In a MoE layer, only the active experts count."""
+    last_layer = LayerRange(spec.num_layers - 1, spec.num_layers)
+    return spec.head_bytes / max(1, read_bytes(spec, last_layer) - spec.head_bytes)
 
 
 def activation_bytes(spec: ModelSpec) -> int:
@@ -98,6 +101,14 @@ class Pace:
         capability = member.advert.capability
         return cls(capability.layer_ms_64 / _BENCHMARK_ROWS / 1000, capability.layer_ms_1 / 1000)
 
+    def prefill_s(self, layers: int, tokens: int) -> float:
+        """Return the time to prefill ``tokens`` tokens through this many layers."""
+        return self.row_s * layers * tokens
+
+    def head_draft_s(self, work: RequestShape) -> float:
+        """Return the time of an MTP head's draft token, which passes through one layer and the output head."""
+        return self.token_s * (1 + work.head_layers)
+
     @classmethod
     def expected(cls, member: Member, others: int = 0) -> Pace:
         """Return a member's pace beside ``others`` requests. A missing or grossly overstated speed is replaced."""
@@ -106,6 +117,20 @@ class Pace:
         token_s = claim.token_s if 0.0 < claim.token_s < math.inf else UNKNOWN_LAYER_S
         row_s = claim.row_s if 0.0 < claim.row_s < math.inf else token_s / _BENCHMARK_ROWS
         return cls(row_s * factor, token_s * factor)
+
+
+def round_trip_s(member: Member) -> float:
+    """Return the time that a round trip to a peer adds to a call."""
+    return HOP_OVERHEAD_S + (member.rtt_ms or 0.0) / 1000
+
+
+def remote_draft_s(directory: Directory, member: Member, spec: ModelSpec, own_s: float | None) -> float:
+    """Return a peer's time for a draft model's token. ``own_s`` is that of this node, if it has been measured."""
+    if own_s is None:
+        return DEFAULT_DRAFT_COST * Pace.expected(member).token_s * spec.num_layers + round_trip_s(member)
+    claim_s = Pace.advertised(member).token_s
+    own_claim_s = Pace.advertised(directory.me).token_s if directory.me else 0.0
+    return own_s * (claim_s / own_claim_s if claim_s and own_claim_s else 1.0) + round_trip_s(member)
 
 
 def load_factor(others: int) -> float:

@@ -35,7 +35,8 @@ _EWMA_WEIGHT: Final = 0.5
 _MEASURED_TOLERANCE: Final = 1.2
 # If two nodes decode equally fast, their advertised prefill speeds are treated as equal within this wider factor.
 _ADVERTISED_PREFILL_TOLERANCE: Final = 2.0
-_MTP_DRAFTS_PER_STEP: Final = 2  # An MTP head typically drafts this many tokens per step in flight.
+# An MTP head delays a step in flight by about this many draft tokens. It computes as many again while its stage is idle.
+_MTP_DRAFTS_PER_STEP: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,14 +265,9 @@ def _partition(team: Sequence[_Replica], layer_s: Sequence[float], more_s: Seque
 def _stage_draft_times_s(team: Sequence[_Replica], work: RequestShape) -> list[float]:
     """Return the seconds that each stage spends on a draft token; all 0 if a node outside the route can draft."""
     if work.draft_estimate.is_head:
-        return [*[0.0] * (len(team) - 1), _MTP_DRAFTS_PER_STEP * _head_draft_s(team[-1], work)]
+        return [*[0.0] * (len(team) - 1), _MTP_DRAFTS_PER_STEP * team[-1].pace.head_draft_s(work)]
     drafter = _drafter_of(team, work)
     return [work.draft_estimate.guess_s * (each.member.node_id == drafter) for each in team]
-
-
-def _head_draft_s(last: _Replica, work: RequestShape) -> float:
-    """Return the seconds per MTP draft token, which passes through one extra layer and the output head."""
-    return last.pace.token_s * (1 + work.head_layers)
 
 
 def _drafter_of(team: Sequence[_Replica], work: RequestShape) -> NodeId | None:
@@ -313,7 +309,7 @@ def _times(directory: Directory, team: Sequence[_Replica], hops: Route, work: Re
     """Return the estimated seconds of prefill and of decoding for a request on ``hops``."""
     cost = _cost(directory, team, hops, work)
     drafts = work.draft_estimate
-    guess_s = _head_draft_s(team[-1], work) if drafts.is_head else drafts.guess_s
+    guess_s = team[-1].pace.head_draft_s(work) if drafts.is_head else drafts.guess_s
     drafting = [stage for stage, draft_s in enumerate(_stage_draft_times_s(team, work)) if draft_s]
     token_s = speculative_token_s(cost, drafts.chance, guess_s, drafting, at_exit=drafts.is_head)
     return cost.prefill_s(work), token_s * work.response_tokens

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from meshd.chain.routing.cost import HOP_OVERHEAD_S, RouteCost
-from meshd.chain.routing.draft_plan import DEFAULT_ACCEPTANCE_RATE, DEFAULT_DRAFT_COST, speculative_token_s
+from meshd.chain.routing.cost import DEFAULT_DRAFT_COST, HOP_OVERHEAD_S, RouteCost
+from meshd.chain.routing.draft_plan import DEFAULT_ACCEPTANCE_RATE, speculative_token_s
 from meshd.chain.routing.splits import MAX_STAGES
 from meshd.models.formats.manifest import read_facts
 from meshd.models.storage.store import LocalModel
