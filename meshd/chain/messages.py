@@ -190,7 +190,7 @@ class Step(Payload, frozen=True):
 
     KIND = "chain.step"
     BODY = "rows"
-    SPARSE = ("guess", "recent", "guide", "drafts", "draft_width", "replay_from")
+    SPARSE = ("guess", "recent", "guide", "drafts", "draft_width", "idle_drafts", "replay_from")
 
     plan: Plan
     seq: Count
@@ -208,6 +208,7 @@ class Step(Payload, frozen=True):
     drafts: DraftCount = 0  # The exit stage's MTP head is asked for this many draft tokens.
     # The MTP head returns its draft tokens in groups of this size (see `first_drafts`).
     draft_width: Annotated[int, Meta(ge=0, le=MAX_DRAFTS + 1)] = 0
+    idle_drafts: DraftCount = 0  # While the exit stage has no step to compute, the head drafts up to this many tokens.
     # The route's KV caches are replicated beyond this position, so the stages may drop their earlier outputs.
     replay_from: Position = 0
 

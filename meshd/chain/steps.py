@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import struct
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from meshd.chain.guide import Guide
 from meshd.chain.messages import (
@@ -69,6 +69,17 @@ def shared_prefill_window_tokens(chunk_rows: int, stages: int) -> int:
     diverges.
     """
     return 2 * (stages + 1) * chunk_rows
+
+
+class HeadOrder(NamedTuple):
+    """What a step asks of the exit stage's MTP head: `Step.drafts`, `Step.draft_width` and `Step.idle_drafts`."""
+
+    drafts: int = 0
+    width: int = 0
+    idle_drafts: int = 0
+
+
+NO_HEAD_DRAFTS: Final = HeadOrder()
 
 
 def gpu_chunk_rows(block_rows: int, *, gpu_s: float, processor_s: float, row_bytes: int) -> int:
@@ -366,8 +377,7 @@ class StepBuilder:
         remaining_s: float,
         *,
         guess: tuple[int, ...] = (),
-        drafts: int = 0,
-        draft_width: int = 0,
+        head: HeadOrder = NO_HEAD_DRAFTS,
     ) -> Step:
         """Build the next step, with the committed tokens ``[start, start + n)`` followed by draft tokens.
 
@@ -402,8 +412,9 @@ class StepBuilder:
             guess=guess,
             recent=tuple(self.ids[doubted:final]) if doubted < self._drafted.stop else (),
             guide=guide,
-            drafts=drafts,
-            draft_width=draft_width,
+            drafts=head.drafts,
+            draft_width=head.width,
+            idle_drafts=head.idle_drafts,
             replay_from=self._replay_from,
         )
 

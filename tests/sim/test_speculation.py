@@ -1,5 +1,6 @@
 """Guesses in flight, in virtual time: what they gain in a quiet room, and that they cost nothing in a busy one."""
 
+from functools import partial
 from itertools import pairwise
 from random import Random
 
@@ -118,9 +119,9 @@ def test_a_useless_draft_model_on_the_first_stage_hardly_slows_a_short_first_res
     assert taken_s(has_drafts=False) >= 0.95 * taken_s(has_drafts=True)
 
 
-def speed_with_head(shares, changed=lambda message: message):
+def speed_with_head(shares, changed=lambda message: message, row_share=0.13):
     """Of stages with those ``shares`` of a pass. A message arrives ``changed``, or not at all if that gives None."""
-    room = room_of(len(shares), latency_s=0.0005, row_share=0.13)
+    room = room_of(len(shares), latency_s=0.0005, row_share=row_share)
     for node, share in zip(room.nodes.values(), shares, strict=True):
         node.step_s = PASS_S * share
     deliver = room._deliver
@@ -131,6 +132,14 @@ def speed_with_head(shares, changed=lambda message: message):
 @pytest.mark.parametrize(("shares", "least"), [((0.6, 0.4), 1.9), ((0.3, 0.3, 0.3, 0.1), 2.3)])
 def test_a_token_does_not_wait_for_the_guesses_of_the_steps_behind_it(shares, least):
     assert speed_with_head(shares) >= least
+
+
+def test_a_head_drafts_ahead_while_its_stage_is_idle_after_a_rejection():
+    def as_released(message):
+        return structs.replace(message, idle_drafts=0) if isinstance(message, Step) else message
+
+    on_even_moe_shards = partial(speed_with_head, (0.25, 0.25, 0.25, 0.25), row_share=0.55)
+    assert on_even_moe_shards() >= 1.05 * on_even_moe_shards(as_released)
 
 
 def test_a_head_still_gains_on_a_route_whose_released_node_drops_the_width():

@@ -24,7 +24,7 @@ from meshd.chain.drafts.head_drafts import HeadDrafts
 from meshd.chain.drafts.pass_costs import TRIAL_PLAN, PassCosts, RowCost
 from meshd.chain.messages import MAX_DRAFTS_IN_FLIGHT, Reply, drafts_accepted
 from meshd.chain.routing.draft_plan import NARROW_ROWS, NO_DRAFTS, DraftPlan
-from meshd.chain.steps import Attempt, StepBuilder
+from meshd.chain.steps import NO_HEAD_DRAFTS, Attempt, HeadOrder, StepBuilder
 from meshd.inference.engine import MAX_DRAFTS
 from meshd.vocabulary import NodeId
 
@@ -135,12 +135,13 @@ class Pipeline:
         draft = source.propose(ids, ahead, most)
         return self._add(attempt, draft, source, acceptance_rate) if len(attempt.unacked) < plan.depth else ()
 
-    def drafts_wanted(self, attempt: Attempt) -> tuple[int, int]:
-        """Return how many draft tokens to request from the MTP head in total, and how many it should return at a time."""
+    def drafts_wanted(self, attempt: Attempt) -> HeadOrder:
+        """Return the draft tokens that the next step should request from the MTP head."""
         if (head := self._head) is None or not (head.guess_s and attempt.windows):
-            return 0, 0
+            return NO_HEAD_DRAFTS
         plan = self._plan(attempt, head, head.share)
-        return max(0, min(plan.guesses, MAX_DRAFTS, self._steps.left - 2)), min(plan.window, MAX_DRAFTS) + 1
+        most = max(0, min(MAX_DRAFTS, self._steps.left - 2))
+        return HeadOrder(min(plan.guesses, most), min(plan.window, MAX_DRAFTS) + 1, min(plan.idle_drafts, most))
 
     def extend(self, reply: Reply) -> bool:
         """Store the MTP head's draft tokens that follow a reply. Return False if they arrive too late."""

@@ -105,9 +105,7 @@ class StepWindow:
     def _send(self, attempt: Attempt, start: int, n: int, now: float) -> Send:
         remaining_s = min(MAX_STEP_TIMEOUT_S, self._expires - now)
         draft = tuple(attempt.guesses)
-        drafts, width = self._pipeline.drafts_wanted(attempt)
-        step = self._steps.step(
-            attempt.number, attempt.route, start, n, remaining_s, guess=draft, drafts=drafts, draft_width=width
-        )
+        head = self._pipeline.drafts_wanted(attempt)
+        step = self._steps.step(attempt.number, attempt.route, start, n, remaining_s, guess=draft, head=head)
         attempt.record(step, now)
         return Send(attempt.route[0].node_id, step)

@@ -440,7 +440,8 @@ class HopSession:
     def _continue_drafting(self, item: _Queued, ran: Ran) -> list[Effect]:
         """Ask the engine's MTP head, if any, for the draft tokens that the step requested beyond those in ``ran``."""
         step, plan = item.step, item.step.plan
-        drafts = min(step.drafts, len(ran.drafts) + step.draft_width)
+        wanted = step.drafts if self._queue else max(step.drafts, step.idle_drafts)
+        drafts = min(wanted, len(ran.drafts) + step.draft_width)
         self._drafting = None
         if not ran.draft_ms or drafts <= len(ran.drafts):
             return []

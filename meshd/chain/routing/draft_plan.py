@@ -23,7 +23,6 @@ from meshd.chain.routing.cost import CPU_ROW_COST, RouteCost
 
 # This is the typical acceptance rate on prose for a small draft model of the same family.
 DEFAULT_ACCEPTANCE_RATE: Final = 0.7
-DEFAULT_DRAFT_COST: Final = 0.125  # Such a model's token typically costs this fraction of a target model pass.
 # A verification batch (the last sampled token and its draft tokens) of at most this size is called a narrow window.
 NARROW_ROWS: Final = 9
 # Draft tokens are sent only if the expected speedup over plain decoding exceeds this factor.
@@ -42,12 +41,14 @@ class DraftPlan(NamedTuple):
 
     ``window`` is the number of draft tokens that share a step with the last sampled token. Further steps of ``width``
     draft tokens follow until ``depth`` steps are in flight. ``gain`` is the expected speedup over plain decoding.
+    After a rejection, the last stage is idle for long enough that its MTP head can compute ``idle_drafts`` tokens.
     """
 
     gain: float = 1.0
     window: int = 0
     width: int = 0
     depth: int = 1
+    idle_drafts: int = 0
 
     @property
     def guesses(self) -> int:
@@ -124,6 +125,9 @@ class DraftPlanner:
         if self.drafting and self.guess_s and not self.at_exit:
             head_start = _USEFUL_LEAD * sum(route.stages_s[: self.drafting[0]]) / self.guess_s
             blocked_s = rate**head_start * (self.guess_s - self.way_s) / 2
+        # An MTP head works ahead too. The draft tokens beyond those that refill the pipeline delay no later step.
+        idle_drafts = self._idle_drafts(first)
+        head_start = max(head_start, idle_drafts - (len(route.stages_s) * width - 1))
         interval_s += rate**head_start * max(0.0, drafter_s - interval_s)
         depth = min(math.ceil(cycle_s / interval_s - 0.1), deepest)
         # A step that is on a link cannot be cancelled, so the links must be clear when a rejection becomes known.
@@ -139,7 +143,15 @@ class DraftPlanner:
         first_s = route.pass_s(first, self.effort(first)) + exit_s
         taken_s = blocked_s + first_s + rate**first * (pass_s - first_s + interval_s / (1.0 - rate**width))
         taken_s += (0.0 if self.anew else self._wait_s(first)) + (1.0 - 1.0 / width) * self.redo * route.compute_s
-        return DraftPlan(self.alone.pass_s() / (1.0 - rate) / taken_s, first - 1, width, depth)
+        return DraftPlan(self.alone.pass_s() / (1.0 - rate) / taken_s, first - 1, width, depth, idle_drafts)
+
+    def _idle_drafts(self, rows: int) -> int:
+        """Return how many tokens an MTP head can draft before a step of ``rows`` tokens reaches the idle last stage."""
+        if not (self.at_exit and self.guess_s) or self.anew or self.others:
+            return 0
+        effort = self.effort(rows)
+        idle_s = self.overlapped.pass_s(rows, effort) - effort * self.overlapped.stages_s[-1]
+        return min(rows - 1 + int(idle_s / self.guess_s), self.most_rows - 1)
 
     def _wait_s(self, rows: int) -> float:
         """Return how long a step of ``rows`` tokens must wait for its draft tokens, or infinity if that exceeds the limit."""
