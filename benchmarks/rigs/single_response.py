@@ -135,7 +135,7 @@ def measure_alone(row, work, lones):
             responses[room].append(_short_response(room))
     for room in lones:
         fields = _decode_fields(responses[room])
-        planned = _plan(room, "off")["tokens_per_s"] / fields["tokens_per_s"]
+        planned = planned_speed(room, "off")["tokens_per_s"] / fields["tokens_per_s"]
         row(version=room.version.name, room="alone", **fields, planned=planned)
 
 
@@ -155,7 +155,7 @@ def measure_room(row, work, name, lone, control_ratio=1.0):
                     expected = references[-1].tokens
                     if responses[rooms[0], text][-1].tokens[: len(expected)] != expected:
                         raise RuntimeError(f"the room {name} changed the response to {request}")
-        plans = {room: _plan(room, room.version.pulled(work.draft).name)["with_guesses"] for room in rooms}
+        plans = {room: planned_speed(room, room.version.pulled(work.draft).name)["with_guesses"] for room in rooms}
     for (room, text), found in responses.items():
         ratios = [each.tokens_per_s / plain.tokens_per_s for each, plain in zip(found, references, strict=True)]
         rates = [_acceptance_rate(work, lone, text, number, tuple(each.tokens)) for number, each in enumerate(found)]
@@ -196,7 +196,7 @@ def _decode_fields(responses):
     }
 
 
-def _plan(devices, draft):
+def planned_speed(devices, draft):
     """Return the speeds that the room's own version of `meshd plan` expects."""
     words = "plan", devices.model.name, "--json", "--draft", draft, "--url", devices.room.nodes[ENTRY].url
     with devices.in_use(), code_from(devices.version.code):
