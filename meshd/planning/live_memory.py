@@ -38,7 +38,7 @@ _MAX_COUNTED_KILLS: Final = 5
 class EngineUse:
     """An engine's use of memory.
 
-    ``resident_bytes`` are its KV and its cached weights, less the weights that it has shed. It can evict
+    ``resident_bytes`` are its KV, its draft head and its cached weights, less those that it has shed. It can evict
     ``evictable_bytes`` of them, and shed ``sheddable_bytes`` more. The KV of an engine that ``is_on_gpu`` may take
     hardly any RAM.
     """
@@ -60,6 +60,10 @@ class Ceiling:
 
     cache_bytes: int
     session_bytes: int
+
+    def less(self, size_bytes: int) -> Ceiling:
+        """Return the limits that remain once ``size_bytes`` are taken."""
+        return Ceiling(self.cache_bytes - size_bytes, self.session_bytes - size_bytes)
 
     def differs_from(self, other: Ceiling, resident_bytes: int) -> bool:
         """Return whether the change matters to an engine of this size. The further it is from a limit, the less it does."""

@@ -7,7 +7,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from meshd.inference.engine import MAX_DRAFTS, Choice, Ran, Run
+from meshd.inference.worker.calls.messages import no_draft_head
 from meshd.inference.worker.stage import Array, Drafter
+from meshd.planning.live_memory import FALL_AFTER_S, Ceiling
 from meshd.vocabulary import SessionId
 
 # If the draft head does not fit in memory, a warning suggests a smaller ``--context``, rounded down to a multiple of
@@ -43,7 +45,8 @@ class DraftChain:
 class HeadDrafting:
     """Drafts tokens with the model's own draft head.
 
-    The head's memory comes out of the KV budget, and it is loaded only while ``least_tokens`` of context remain.
+    The head's memory comes out of the KV budget, and it is loaded only while ``least_tokens`` of context remain. It is
+    *withheld* while the machine is short of memory: unloaded, but still counted in that budget, so the context stays.
     """
 
     def __init__(self, drafter: Drafter, vocab_size: int, least_tokens: int) -> None:
@@ -51,10 +54,18 @@ class HeadDrafting:
         self._vocab_size = vocab_size
         self._least_tokens = least_tokens
         self._remedy = ""
+        self._is_loaded = False
+        self._short_at: float | None = None  # While the head is withheld, this is the last time that memory was short.
+
+    @property
+    def resident_bytes(self) -> int:
+        return self._drafter.size_bytes * self._is_loaded
 
     @property
     def warning(self) -> str:
         """The reason why the draft head does not speed up generation, or an empty string."""
+        if self._short_at is not None:
+            return no_draft_head("it stays unloaded while other programs need the memory")
         return self._drafter.warning + self._remedy
 
     def fit(self, kv_bytes: int, tokens_in: Callable[[int], int]) -> int:
@@ -64,8 +75,32 @@ class HeadDrafting:
         fits = rest_tokens >= self._least_tokens
         context = rest_tokens - rest_tokens % _CONTEXT_STEP
         self._remedy = f"; `--context {context}` on this node frees memory for it" if context and not fits else ""
-        loaded = self._drafter.use(fits=fits)
-        return rest_bytes if loaded else kv_bytes
+        if fits and self._short_at is not None:
+            return rest_bytes
+        self._use(fits=fits)
+        return rest_bytes if self._is_loaded else kv_bytes
+
+    def follow(self, spare: Ceiling, now: float, *, is_idle: bool, make_space: Callable[[int], None]) -> None:
+        """Withhold the head or load it again. ``spare`` is the memory that the running sessions leave.
+
+        The head gives way after the cached chats, and before any weights are shed. It returns to an idle worker, once
+        its memory has been available for as long as a shortage takes to lower the capacity. ``make_space`` must then
+        evict cached chats for it.
+        """
+        size_bytes = self._drafter.size_bytes
+        if self._short_at is None:
+            if self._is_loaded and spare.session_bytes < size_bytes:
+                self._use(fits=False)
+                self._short_at = now
+        elif spare.cache_bytes < size_bytes:
+            self._short_at = now
+        elif is_idle and now >= self._short_at + FALL_AFTER_S:
+            make_space(size_bytes)
+            self._use(fits=True)
+
+    def _use(self, *, fits: bool) -> None:
+        self._is_loaded = self._drafter.use(fits=fits)
+        self._short_at = None
 
     def split(self, output: Array) -> tuple[Array, Array]:
         """Split a step's output into the logits and the hidden states that the draft head needs."""

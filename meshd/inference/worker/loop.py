@@ -54,6 +54,7 @@ from meshd.inference.worker.stage import (
 from meshd.inference.worker.state import MarkableState, State, most_tokens
 from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Message
+from meshd.planning.live_memory import Ceiling
 from meshd.vocabulary import LayerRange
 
 # Free heap memory is returned to the OS when the KV memory in use drops by more than this.
@@ -164,6 +165,7 @@ class Loop:
         self._facts = (config.digest, stage.arith)  # A cached prefix must match this model and arithmetic.
         pool = self._pool = stage if isinstance(stage, PooledStage) else None
         self._limit = messages.LimitCaches(None)
+        self._ceiling: Ceiling | None = None  # This one covers the draft head too, unlike the ledger's.
         self._head_bytes = 0  # The draft head takes this much of the KV memory.
         # The prefix cache is disabled if the stage's states cannot be truncated to a prefix.
         cache_limit = config.prefix_bytes if stage.packs or stage.checkpoints else 0
@@ -188,6 +190,8 @@ class Loop:
         """Run the loop once: accept new calls, compute one batch, and reply. Raises EOFError when the daemon is gone."""
         self._listen()
         self.expire()
+        if self._head is not None:
+            self._follow_ceiling()
         self.work()
 
     @property
@@ -363,7 +367,7 @@ class Loop:
         vitals.shed = self._pool.shed_bytes if self._pool else 0
         vitals.forced_shed = min(vitals.shed, self._ledger.forced_shed_bytes)
         weights_bytes = self._pool.extra_weights_bytes if self._pool else 0
-        vitals.resident = held_bytes - unfilled_bytes + weights_bytes
+        vitals.resident = held_bytes - unfilled_bytes + weights_bytes + (self._head.resident_bytes if self._head else 0)
         vitals.evictable = self._ledger.evictable_bytes + max(0, weights_bytes)
         if self._copies and (file := self._copies.file):
             vitals.spilled = file.size_bytes
@@ -557,7 +561,8 @@ class Loop:
                 self._report(0)
                 self._vitals.publish()
             case messages.SetCeiling.KIND:
-                self._ledger.ceiling = messages.SetCeiling.read_untrusted(message).ceiling
+                self._ceiling = messages.SetCeiling.read_untrusted(message).ceiling
+                self._follow_ceiling()
                 self._ledger.settle()
                 if self._copies is not None:
                     self._copies.release_memory(self._sessions.unfilled_bytes)
@@ -566,6 +571,20 @@ class Loop:
             case _:
                 self._stands_by = messages.StandBy.read_untrusted(message).standing
         return None
+
+    def _follow_ceiling(self) -> None:
+        """Divide the memory that the machine leaves this worker between the draft head and the KV ledger."""
+        if (ceiling := self._ceiling) is None:
+            return
+
+        def make_space(head_bytes: int) -> None:
+            self._ledger.ceiling = ceiling.less(head_bytes)
+            self._ledger.settle()
+
+        if self._head is not None:
+            spare = ceiling.less(self._ledger.sessions_bytes)
+            self._head.follow(spare, self._clock(), is_idle=not (self.busy or self._sessions), make_space=make_space)
+        self._ledger.ceiling = ceiling.less(self._head.resident_bytes if self._head else 0)
 
     def _copy(self, call: WorkerCall, kept: replication.WorkerReplication) -> None:
         if call.message.kind == Restore.KIND:

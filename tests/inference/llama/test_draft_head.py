@@ -8,6 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import trio
+from msgspec import structs
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
@@ -33,6 +34,7 @@ from meshd.models.download.pull import pull
 from meshd.models.formats.sidecars import DRAFT_HEAD
 from meshd.models.gguf.draft_head import LISTED_HEADS
 from meshd.models.storage.store import ModelStore
+from meshd.planning.live_memory import FALL_AFTER_S, UNLIMITED, Ceiling
 from meshd.vocabulary import MB, LayerRange
 from tests.chain.worker_room import worker_room
 from tests.models.real_shapes import write_narrow
@@ -265,6 +267,52 @@ def test_the_head_draws_with_the_requests_noise_and_leaves_when_the_context_need
             assert (await compute(engine, run)).drafts
 
     trio.run(main)
+
+
+@pytest.mark.slow
+def test_the_head_is_counted_in_the_workers_memory_and_gives_way_when_the_machine_is_short(tmp_path):
+    _, model = stored(tmp_path)
+    options = WorkerOptions(threads=1, kv_bytes=32 * MB, draft_head_leaves=512)
+    head_bytes = draft_head.DraftHead(model.path, WHOLE, threads=1, copied=False).size_bytes
+
+    async def main():
+        async with worker_room(model.path, model.spec, [WHOLE], options) as room:
+            (engine,) = room.engines
+            run = Run("s", WHOLE, 0, 1, 1, 1, pack_ids(IDS[:1]), sampling=Sampling(), drafts=1)
+            before = await compute(engine, run)
+            with trio.fail_after(30):
+                while not engine.health().sessions:
+                    await trio.sleep(0.02)
+            resident_bytes = engine.health().resident_bytes
+            engine.set_ceiling(Ceiling(head_bytes // 2, head_bytes // 2))
+            await warned(engine, "other programs need the memory")
+            assert engine.health().resident_bytes <= resident_bytes - head_bytes
+            engine.set_ceiling(Ceiling(UNLIMITED, UNLIMITED))
+            after = await compute(engine, structs.replace(run, session="t"))
+            assert before.drafts
+            assert (after.choices, after.drafts) == (before.choices, ())
+
+    trio.run(main)
+
+
+@pytest.mark.slow
+def test_a_withheld_head_keeps_its_budget_and_returns_to_an_idle_worker_after_a_lasting_surplus(tmp_path):
+    _, model = stored(tmp_path)
+    with closing(draft_head.DraftHead(model.path, WHOLE, threads=1, copied=False)) as head:
+        drafting, size, freed = HeadDrafting(head, VOCABULARY, 1), head.size_bytes, []
+
+        def resident_after(now, cache_bytes, session_bytes=size, *, is_idle=True):
+            drafting.follow(Ceiling(cache_bytes, session_bytes), now, is_idle=is_idle, make_space=freed.append)
+            return drafting.resident_bytes
+
+        assert drafting.fit(size + 9000, lambda left: left) == 9000
+        assert resident_after(0, 0) == size
+        assert resident_after(1, 0, size - 1) == 0
+        assert drafting.fit(size + 9000, lambda left: left) == 9000
+        assert resident_after(100, size - 1) == resident_after(99 + FALL_AFTER_S, size) == 0
+        assert resident_after(100 + FALL_AFTER_S, size, is_idle=False) == 0
+        assert resident_after(100 + FALL_AFTER_S, size) == size
+        assert (freed, drafting.warning, head.draft_token_ms > 0) == ([size], "", True)
 
 
 @pytest.mark.slow

@@ -165,7 +165,7 @@ class KvLedger:
         # A failover, or a spare's own passes, briefly take the caches' margin. That must not cost the latest chat.
         kept_bytes = self._latest_bytes if self.borrows else self._active_bytes
         most_bytes = max(most_bytes, min(kept_bytes, self.ceiling.session_bytes))
-        return min(self._granted_bytes, max(most_bytes, self._sessions_bytes))
+        return min(self._granted_bytes, max(most_bytes, self.sessions_bytes))
 
     @property
     def _latest_bytes(self) -> int:
@@ -180,7 +180,8 @@ class KvLedger:
         return self._memory_for(self.total(Use.SESSION) + recent[0] + self._unused_bytes) if recent else 0
 
     @property
-    def _sessions_bytes(self) -> int:
+    def sessions_bytes(self) -> int:
+        """The memory that the running sessions take, which no eviction can free."""
         return self._memory_for(self.total(Use.SESSION) + self._unused_bytes * bool(self.total(Use.SESSION)))
 
     @property
@@ -190,7 +191,7 @@ class KvLedger:
     @property
     def evictable_bytes(self) -> int:
         """The memory that would be freed if only the running sessions stayed."""
-        return max(0, self._charged_bytes - self._sessions_bytes)
+        return max(0, self._charged_bytes - self.sessions_bytes)
 
     def overcharged_bytes(self, unfilled_bytes: int) -> int:
         """Return how much of the charges is neither allocated nor among the sessions' ``unfilled_bytes``."""
