@@ -40,7 +40,14 @@ NAMES = os.environ.get("HEADS_FAMILIES", "glm-4.7-flash,glm-5.2,glm-5.3-flash").
 SHARDS = [int(text) for text in os.environ.get("HEADS_SHARDS", "2,4").split(",")]
 PARTS = os.environ.get("HEADS_PARTS", "scripted,delayed,plan,rejected").split(",")
 ROUNDS = int(os.environ.get("HEADS_ROUNDS", "5"))
-LAYERS = {"glm-4.7-flash": 24, "qwen3.8-flash-next": 24, "glm-5.2": 8, "glm-5.3-flash": 8, "mimo-v2.5": 8}
+# Each model has this many layers and experts. With fewer experts, the tokens of a window would share too many of them.
+SIZES = {
+    "glm-4.7-flash": (24, 16),
+    "glm-5.2": (8, 48),
+    "glm-5.3-flash": (8, 48),
+    "mimo-v2.5": (8, 48),
+    "qwen3.8-flash-next": (24, 64),
+}
 CORES = 1.6  # The devices of a room share this many equally.
 ACCEPTANCE_RATE = 0.8
 PLANNED_ACCEPTANCE_RATE = 0.85
@@ -57,7 +64,7 @@ def model_of(name):
     path = FOLDER / f"{name}-scaled.gguf"
     if ModelStore.under(FOLDER).find(path.stem) is None:
         FOLDER.mkdir(exist_ok=True)
-        pulled(write_scaled(name, path, LAYERS[name]))
+        pulled(write_scaled(name, path, *SIZES[name]))
         path.unlink()
     return pulled(path)
 
@@ -131,7 +138,7 @@ class HeadRoom:
 
 
 def measure(model, ranges, share, parts):
-    flags = "--capacity-mb", "6000", "--spare-disk-mb", "0"
+    flags = "--capacity-mb", "9000", "--spare-disk-mb", "0"
     cores = min(CORES / len(ranges), 1.0)
     with stand_in() as head, NetLab(len(ranges)) as net, DeviceRoom(model, *flags, cores=cores, net=net) as devices:
         devices.start(ranges, head.within).settle(0)
