@@ -5,12 +5,14 @@ from dataclasses import replace
 
 import pytest
 
+from meshd.models.download import draft_head_sources
 from meshd.models.download.variant import Variant
 from meshd.models.formats.manifest import MANIFEST_FILE, read_manifest, write_manifest
 from meshd.models.formats.sidecars import DRAFT_HEAD
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.gguf.writer import Part, write_gguf
+from meshd.models.sources.source import PullContext
 from meshd.models.storage import backup
 from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import LayerRange
@@ -106,14 +108,15 @@ def test_a_model_from_the_hub_gets_it_by_a_new_pull_and_the_last_layer_fetches_i
     assert pulled(model.name, store, endpoint=hub.endpoint)[0].manifest == model.manifest  # without the hub
 
 
-def write_separate_head(family, path, rename=lambda name: name):
+def write_separate_head(family, path, rename=lambda name: name, keys=()):
     """Write the head of a family's model of four layers as an ``mtp-`` file. A tensor without a new name is left out."""
     whole = open_gguf(write_narrow(family, path.parent.parent / "whole.gguf", 4, head=True))
     tensors = [each for each in whole.tensors if not each.name.startswith(("blk.0.", "blk.1.", "blk.2.", "blk.3."))]
     parts = [
         Part(rename(each.name), TYPES[each.kind], each.shape, each.pieces) for each in tensors if rename(each.name)
     ]
-    write_gguf(path, {key: (whole.types[key], value) for key, value in whole.metadata.items()}, parts, lambda _: None)
+    metadata = {key: (whole.types[key], value) for key, value in whole.metadata.items()}
+    write_gguf(path, metadata | dict(keys), parts, lambda _: None)
 
 
 @pytest.mark.slow
@@ -156,3 +159,30 @@ def test_the_embedding_table_within_a_heads_block_is_stored_as_its_only_one(file
     model, _ = pulled(write_narrow("glm-4.7-flash", file, 4), store)
     names = [each.name for each in open_gguf(model.path / DRAFT_HEAD.file).tensors]
     assert [name for name in names if "emb" in name] == ["token_embd.weight"]
+
+
+@pytest.mark.slow
+@pytest.mark.gguf
+@pytest.mark.parametrize("count", [("STRING", "three"), ("INT32", -1), ("UINT32", 0)])
+def test_a_head_whose_metadata_declares_none_is_left_out(file, store, count):
+    write_separate_head("mimo-v2.5", file.with_name("mtp-Tiny-1B.gguf"), keys={"mimo2.nextn_predict_layers": count})
+    model, told = pulled(write_narrow("mimo-v2.5", file, 4), store)
+    assert model.manifest.draft_head is None
+    assert f"'mimo2.nextn_predict_layers' is {count[1]!r}" in told
+
+
+@pytest.mark.slow
+@pytest.mark.gguf
+def test_only_the_head_of_a_surveyed_model_is_downloaded_from_a_published_file(file, store, monkeypatch):
+    pytest.importorskip("huggingface_hub")
+    model, _ = pulled(write_narrow("glm-5.3-flash", file.parent.parent / "glm-5.3-flash.gguf", 4), store)
+    write_narrow("glm-5.3-flash", file, 4, head=True)
+    monkeypatch.setattr(draft_head_sources, "head_repository", lambda _name: "org/name")
+    told = []
+    with Hub(file.parent).running() as hub:
+        context = PullContext(store, lambda *_: None, told.append, endpoint=hub.endpoint)
+        draft_head_sources.add_published_head(model, context)
+    added = store.get(model.name)
+    assert has_head(added), told
+    assert added.manifest.draft_head.surveyed
+    assert added.spec.digest == model.spec.digest

@@ -47,6 +47,8 @@ def head_tensors(file: Gguf, model: Metadata, width: int, vocab_size: int) -> di
         raise ModelRefused("it has no draft head for a model of this size")
     if architecture in LISTED_HEADS:
         return block
+    if type(count := file.metadata.get(key := f"{architecture}.{HEAD_COUNT_KEY}")) is not int or count < 1:
+        raise ModelRefused(f"its key {key!r} is {count!r}")
     tensors = {each.name: each for each in file.tensors if each.name == EMBEDDING}
     tensors |= {_OVERRIDES.get(name, prefix + name): each for name, each in block.items()}
     if EMBEDDING not in tensors or tensors[EMBEDDING].shape[0] < vocab_size:
