@@ -99,8 +99,8 @@ def cover(found: Sequence[KvLocation], layers: LayerRange) -> list[tuple[LayerRa
     """Split ``layers`` into ranges, each paired with the location that has the most cached positions.
 
     The result is empty if some layer has no location. In a tie, original state beats replicated state, which is evicted
-    sooner. After that an unused node is preferred, because older releases
-    do not report which state is replicated, and the stages of a split route should stay on separate nodes.
+    sooner. After that an unused node is preferred, because older releases do not report which state is replicated, and
+    the stages of a split route should stay on separate nodes.
     """
     parts: list[tuple[LayerRange, KvLocation]] = []
     at = layers.start
