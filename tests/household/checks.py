@@ -4,6 +4,7 @@ import time
 from itertools import pairwise
 from pathlib import Path
 
+from meshd.inference.worker.calls.messages import no_draft_head
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import LayerRange
 from tests.household.models import CHAT
@@ -44,6 +45,13 @@ def context_of(device):
     """Return the context length that a node advertises, or None."""
     models = (device.get("/v1/models") or {}).get("data", ())
     return next((model.get("max_model_len") for model in models if model["id"] == CHAT), None)
+
+
+def head_warnings(device):
+    """Return what a node says about its draft head. A random head that runs is reported for its wrong tokens."""
+    prefix = no_draft_head("")
+    warnings = (device.get("/status") or {}).get("warnings", ())
+    return [warning.partition(prefix)[2] for warning in warnings if prefix in warning]
 
 
 def strangers(home):

@@ -26,7 +26,7 @@ SIDE_MODELS = {"second model": "second", "embeddings": "embedder"}
 
 _COMMON = {"layers": 8, "hidden": 64, "experts": 256, "expert_width": 800, "rope_width": 64, "context": 2048}
 _ATTENTION = {"heads": 32, "kv_heads": 32, "key_width": 128, "value_width": 128}
-_LATENT = {"layers": 24, "experts": 80, "kv_rank": 512, "key_width": 128}
+_LATENT = {"layers": 24, "experts": 80, "kv_rank": 512, "key_width": 128, "head": True}
 _RECURRENT = {"state_heads": 4, "state_groups": 2, "state_width": 128}
 _SHAPES = {
     "dense": ("minimax-m2.7", _ATTENTION | {"architecture": "qwen3moe", "rope_width": 128}),
@@ -34,7 +34,7 @@ _SHAPES = {
     "hybrid": ("qwen3.5-397b", _ATTENTION | _RECURRENT | {"key_width": 256, "value_width": 256, "head": True}),
     "latent": ("glm-4.7-flash", _LATENT),
     "sparse": ("glm-5.2", _LATENT | {"top_k": 512}),
-    "compressed": ("deepseek-v4-flash", {"key_width": 512, "value_width": 512, "top_k": 128}),
+    "compressed": ("deepseek-v4-flash", {"key_width": 512, "value_width": 512, "top_k": 128, "head": True}),
 }
 
 

@@ -233,6 +233,9 @@ class Runner:
         hive = checks.hive_of(self._ours[0])
         contexts = f"a context of {self._context}, of which {hive.get('context_after_failure')} survive a failure"
         self._note(f"healthy with the stages {hive['stages']} and {contexts}")
+        for device in self._ours:
+            for warning in checks.head_warnings(device):
+                self._note(f"the draft head of {device.name}: {warning}")
 
     def _has_release_taken_over(self):
         return any(checks.has_taken_over(device) for device in self._home.devices if device not in self._ours)

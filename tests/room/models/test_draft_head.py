@@ -1,6 +1,7 @@
 """A room guesses with the model's own head, which the last stages get from a neighbour."""
 
 from functools import partial
+from itertools import product
 
 import numpy as np
 import pytest
@@ -83,9 +84,14 @@ def test_a_released_node_fetches_such_a_model_and_serves_it_beside_the_head(tmp_
 
 
 @pytest.mark.parametrize(
-    "family", ["glm-5.3-flash", *(pytest.param(name, marks=pytest.mark.soak) for name in SURVEYED)]
+    ("family", "temperature"),
+    [
+        ("glm-5.3-flash", 1.0),
+        pytest.param("glm-5.3-flash", 0.0, marks=pytest.mark.soak),
+        *(pytest.param(*case, marks=pytest.mark.soak) for case in product(SURVEYED, (0.0, 1.0))),
+    ],
 )
-def test_a_released_node_ignores_a_surveyed_head_and_takes_over_from_the_node_that_runs_it(tmp_path, family):
+def test_a_released_node_ignores_a_surveyed_head_and_takes_over_from_its_node(tmp_path, family, temperature):
     store = pulled(write_narrow(family, tmp_path / "tiny.gguf", 8, head=True))
     (tmp_path / "released").mkdir()
     with LocalRoom("tiny", store=store, common=FLAGS) as room:
@@ -97,13 +103,16 @@ def test_a_released_node_ignores_a_surveyed_head_and_takes_over_from_the_node_th
         room.wait(nodes=3, replicas=1, timeout_s=PATIENCE_S)
         serving(room, "first", (0, 2, 1), (2, 8, 2))
         with room.client("first") as client:
-            ask = partial(streamed, client, **ASK, max_tokens=300)
+            ask = partial(streamed, client, **ASK | {"temperature": temperature}, max_tokens=300)
             plain = ask(route=["first", "last"], drafts=False)
+            # In a longer greedy response, prompt lookup would propose more tokens than a random head.
+            short = ask(route=["first", "last"], max_tokens=6)
             drafted, on_old = ask(route=["first", "last"]), ask(route=["first", "old"])
             killed = ask(route=["first", "last"], strike=lambda _names: room.kill("last"), after=5)
         assert not list(room.nodes["old"].home.rglob(DRAFT_HEAD.file))
         assert not list(room.nodes["last"].home.rglob("layer-00000.safetensors"))
     assert drafted.tokens == on_old.tokens == killed.tokens == plain.tokens
-    assert drafted.final["drafts"]["source"] == "head"
+    assert short.tokens == plain.tokens[:6]
+    assert short.final["drafts"]["source"] == "head"
     assert on_old.final["drafts"]["source"] != "head"
     assert killed.final["recoveries"]
