@@ -18,7 +18,7 @@ from typing import Final
 from meshd.chain.routing.overclaim import delivered_share
 from meshd.directory import Directory, Member
 from meshd.models.dtypes import CHUNK_ROWS, WIRE_BYTES, wire_dtype
-from meshd.models.sizes.experts import read_bytes
+from meshd.models.sizes.experts import expert_bytes, experts_of, read_bytes
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId, Route, Stride
 
 HOP_OVERHEAD_S: Final = 0.002  # Each daemon on a route adds this much latency to a step.
@@ -82,6 +82,16 @@ def head_layers(spec: ModelSpec) -> float:
     """Return the cost of the model's output head in layers. In a MoE layer, only the active experts count."""
     last_layer = LayerRange(spec.num_layers - 1, spec.num_layers)
     return spec.head_bytes / max(1, read_bytes(spec, last_layer) - spec.head_bytes)
+
+
+def row_cost(spec: ModelSpec) -> float:
+    """Return the cost of an extra token in a decode step on a CPU, as a fraction of a single-token pass.
+
+    In a MoE model, the token pays in full for those of its experts that the previous token does not use.
+    """
+    layers = zip(expert_bytes(spec), experts_of(spec).used_shares, strict=True)
+    unshared = sum(size * used * (1.0 - used) for size, used in layers) / max(1, read_bytes(spec, spec.whole))
+    return unshared + CPU_ROW_COST * (1.0 - unshared)
 
 
 def activation_bytes(spec: ModelSpec) -> int:

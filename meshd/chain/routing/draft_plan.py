@@ -167,10 +167,20 @@ def speculative_token_s(
     *,
     at_exit: bool = False,
     way_s: float = 0.0,
+    row_cost: float = CPU_ROW_COST,
 ) -> float:
     """Estimate the time per token with speculative decoding on a route whose passes are unmeasured, assuming CPUs."""
     most_rows = NARROW_ROWS * (1 if at_exit else len(route.stages_s))
+    rate = min(acceptance_rate, MAX_ACCEPTANCE_RATE)
     planner = DraftPlanner(
-        route, route, min(acceptance_rate, MAX_ACCEPTANCE_RATE), guess_s, most_rows, drafting, at_exit, way_s
+        route,
+        route,
+        rate,
+        guess_s,
+        most_rows,
+        drafting,
+        at_exit,
+        way_s,
+        effort=lambda rows: 1.0 + row_cost * (rows - 1),
     )
     return route.pass_s() / planner.best(pipelines=len(route.stages_s) > 1).gain

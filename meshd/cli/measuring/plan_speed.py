@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from statistics import median
 from typing import Any, Final
 
-from meshd.chain.routing.cost import DAEMON_COST_BYTES, HOP_OVERHEAD_S, RouteCost, activation_bytes
+from meshd.chain.routing.cost import DAEMON_COST_BYTES, HOP_OVERHEAD_S, RouteCost, activation_bytes, row_cost
 from meshd.chain.routing.draft_plan import speculative_token_s
 from meshd.cli.shared.speed import even_splits
 from meshd.models.sizes.experts import read_bytes
@@ -151,7 +151,10 @@ def _speculative_token_us(spec: ModelSpec, route: RouteCost, drafter: PlannedDra
     guess_s = drafter.size_bytes * byte_s + daemon_s
     route = replace(route, stages_s=tuple(stage_s + daemon_s for stage_s in route.stages_s))
     stages = [-1] if drafter.is_head else range(len(route.stages_s))
-    times_s = (speculative_token_s(route, acceptance_rate, guess_s, [at], at_exit=drafter.is_head) for at in stages)
+    times_s = (
+        speculative_token_s(route, acceptance_rate, guess_s, [at], at_exit=drafter.is_head, row_cost=row_cost(spec))
+        for at in stages
+    )
     return round(1e6 * min(plain_s, *times_s))
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from meshd.chain.routing.cost import activation_bytes
+from meshd.chain.routing.cost import CPU_ROW_COST, activation_bytes, row_cost
 from meshd.cli import run
 from meshd.cli.measuring import plan, plan_speed
 from meshd.cli.shared.seen_room import SeenRoom
@@ -19,19 +19,20 @@ from tests.planning.machines import MODELS
 from tests.status.doctor.documents import peer
 
 SPEC = MODELS["qwen3-30b-a3b"]
+DENSE = MODELS["qwen3-14b"]
 READ_MB = read_bytes(SPEC, SPEC.whole) / MB
 PC = {"capacity_mb": 40_000, "ram_mb_per_s": 40_000, "gpus": [{"size_mb": 6000, "mb_per_s": 300_000}]}
 
 
 @pytest.fixture
 def planned(monkeypatch, capsys, tmp_path):
-    def printed(*words, own_mb_per_s=10_000, **nodes):
+    def printed(*words, spec=SPEC, own_mb_per_s=10_000, **nodes):
         peers = [read(PeerEntry, peer(name, None) | fields) for name, fields in nodes.items()]
         seen = SeenRoom(PeersDocument(None, peers), {}, Config(), Path(), is_here=False)
         monkeypatch.setattr(plan, "seen_room", lambda *_: seen)
-        monkeypatch.setattr(plan, "_local", lambda *_, **__: LocalModel(SPEC))
+        monkeypatch.setattr(plan, "_local", lambda *_, **__: LocalModel(spec))
         monkeypatch.setattr(plan.ThisDevice, "ram_mb_per_s", own_mb_per_s)
-        assert run(["plan", SPEC.name, "--draft", "off", "--state-dir", str(tmp_path), *words]) == 0
+        assert run(["plan", spec.name, "--draft", "off", "--state-dir", str(tmp_path), *words]) == 0
         return capsys.readouterr().out
 
     return printed
@@ -91,24 +92,34 @@ def test_a_plan_for_a_running_room_says_that_it_is_not_the_running_division(plan
 
 def test_each_replica_adds_to_the_speed_with_guesses(planned, monkeypatch):
     def expected(devices):
-        return json.loads(planned("--nodes", ",".join(["40000"] * devices), "--json"))["speed"]
+        return json.loads(planned("--nodes", ",".join(["40000"] * devices), "--json", spec=DENSE))["speed"]
 
     assert expected(2)["with_guesses"] is None
-    monkeypatch.setattr(plan, "_drafter", lambda *_: plan.PlannedDrafter.of(SPEC, None, splits=True))
+    monkeypatch.setattr(plan, "_drafter", lambda *_: plan.PlannedDrafter.of(DENSE, None, splits=True))
     one, four = expected(1), expected(4)
     assert one["tokens_per_s"] == four["tokens_per_s"] < one["with_guesses"]["prose"] < one["with_guesses"]["code"]
     assert one["with_guesses"]["code"] < four["with_guesses"]["code"] < 4 * one["tokens_per_s"]
-    assert "with speculative decoding (a small model predicts tokens): about" in planned("--nodes", "40000")
+    assert "with speculative decoding (a small model predicts tokens): about" in planned("--nodes", "40000", spec=DENSE)
 
 
 @pytest.mark.parametrize(("nodes", "is_pipeline"), [("40000", False), ("7000,7000,7000,7000", True)])
 def test_costly_daemons_cancel_the_gain_from_speculation_only_in_a_pipeline(planned, monkeypatch, nodes, is_pipeline):
     def gain():
+        speed = json.loads(planned("--nodes", nodes, "--json", spec=DENSE))["speed"]
+        return speed["with_guesses"]["code"] / speed["tokens_per_s"]
+
+    monkeypatch.setattr(plan, "_drafter", lambda *_: plan.PlannedDrafter.of(DENSE, None, splits=False))
+    usual = gain()
+    assert usual > 1
+    monkeypatch.setattr(plan_speed, "DAEMON_COST_BYTES", read_bytes(DENSE, DENSE.whole))
+    assert gain() == (1 if is_pipeline else usual)
+
+
+def test_a_head_speeds_up_a_moe_model_only_in_a_pipeline(planned, monkeypatch):
+    def gain(nodes):
         speed = json.loads(planned("--nodes", nodes, "--json"))["speed"]
         return speed["with_guesses"]["code"] / speed["tokens_per_s"]
 
     monkeypatch.setattr(plan, "_drafter", lambda *_: plan.PlannedDrafter.of(SPEC, None, splits=False))
-    usual = gain()
-    assert usual > 1
-    monkeypatch.setattr(plan_speed, "DAEMON_COST_BYTES", READ_MB * MB)
-    assert gain() == (1 if is_pipeline else usual)
+    assert row_cost(DENSE) == CPU_ROW_COST < 0.5 < row_cost(SPEC) < 1
+    assert gain("40000") == 1 < gain("7000,7000,7000,7000")
