@@ -64,9 +64,10 @@ def replace_guesses():
         began = time.thread_time()
         if (cpu_ms := read("cpu_ms")) is None:
             return run(context, *arguments)
+        logits = -np.arange(context._vocabulary, dtype=np.float32)  # Equal logits would be slow to sample.
         while time.thread_time() < began + cpu_ms / 1000:
             pass
-        return np.zeros((1, context._vocabulary), np.float32), np.zeros(context.width, np.float32)
+        return logits[None], np.zeros(context.width, np.float32)
 
     def scripted(logits, position, *rest):
         (guess,) = draw(logits, position, *rest)

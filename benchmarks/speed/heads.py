@@ -1,7 +1,7 @@
 """What a draft head gains on shards of the largest MoE models, with real layer shapes and random weights. Needs root.
 
-A model has a few layers at full width, and an output matrix in proportion. Its devices are CPU quotas in network
-namespaces. The reference is the same room without drafts, in turns, and every response must equal it.
+A model has some or all of its layers at full width, and an output matrix in proportion. Its devices are CPU quotas in
+network namespaces. The reference is the same room without drafts, in turns, and every response must equal it.
 
 ``scripted``  A script makes 80 % of the draft tokens right. Each takes the share of a pass that the head has in the whole
               model. The shards are ``even``, as the election makes them, or ``balanced`` for the last one's extra work.
@@ -42,7 +42,7 @@ PARTS = os.environ.get("HEADS_PARTS", "scripted,delayed,plan,rejected").split(",
 ROUNDS = int(os.environ.get("HEADS_ROUNDS", "5"))
 # Each model has this many layers and experts. With fewer experts, the tokens of a window would share too many of them.
 SIZES = {
-    "glm-4.7-flash": (24, 16),
+    "glm-4.7-flash": (47, 32),
     "glm-5.2": (8, 48),
     "glm-5.3-flash": (8, 48),
     "mimo-v2.5": (8, 48),
@@ -52,6 +52,8 @@ CORES = 1.6  # The devices of a room share this many equally.
 ACCEPTANCE_RATE = 0.8
 PLANNED_ACCEPTANCE_RATE = 0.85
 PROMPT = list(range(300, 308))
+# Random weights give flat logits. Without top_k, sampling them takes ten times as long as sampling a trained model's.
+SAMPLING = {"temperature": 0.7, "top_k": 40, "seed": SEED}
 TOKENS = 51
 PLAIN_TOKENS = 7  # The reference's speed does not depend on the text.
 CLIENTS = 8
@@ -99,7 +101,7 @@ class HeadRoom:
         self.pass_cpu_ms = reference.cpu_ms[1].sum() / (len(reference.tokens) - 1)
 
     def _ask(self, tokens, *, drafts):
-        return self._devices.ask(tokens=PROMPT, temperature=0.7, max_tokens=tokens, drafts=drafts)
+        return self._devices.ask(tokens=PROMPT, max_tokens=tokens, drafts=drafts, **SAMPLING)
 
     def speedup(self, acceptance_rate=None, draft_cpu_ms=None):
         """Compare responses with drafts to those without. If no rate is given, the head drafts by itself."""
@@ -116,7 +118,14 @@ class HeadRoom:
                 raise RuntimeError("draft tokens changed the response")
             ratios.append(got[True].tokens_per_s / got[False].tokens_per_s)
             speeds.append(got[True].tokens_per_s)
-        return {**ratio_fields(ratios), "tokens_per_s": statistics.median(speeds), "drafts": got[True].final["drafts"]}
+        daemon_share, workers_share = (got[True].cpu_ms / got[True].decode_ms / self._devices.cores).round(2).tolist()
+        return {
+            **ratio_fields(ratios),
+            "tokens_per_s": statistics.median(speeds),
+            "drafts": got[True].final["drafts"],
+            "daemon_share": daemon_share,
+            "workers_share": workers_share,
+        }
 
     def speedup_of_many_clients(self):
         self._head.stand_back()
@@ -128,7 +137,7 @@ class HeadRoom:
 
     def _serve_clients(self, label, *, drafts):
         def ask(client):
-            body = {"tokens": [int(label), 300 + client], "temperature": 0.7, "seed": SEED, "max_tokens": PLAIN_TOKENS}
+            body = {"tokens": [int(label), 300 + client], "max_tokens": PLAIN_TOKENS, **SAMPLING}
             return self._devices.post("/chain", body | {"drafts": drafts})
 
         with self._devices.in_use(), ThreadPoolExecutor(CLIENTS) as pool:
@@ -145,8 +154,13 @@ def measure(model, ranges, share, parts):
         room = HeadRoom(devices, head)
         if "plan" in parts:
             row = room.speedup(PLANNED_ACCEPTANCE_RATE)
-            planned = planned_speed(devices, "auto")["with_guesses"]["code"]
-            yield {"part": "plan", "planned_over_measured": planned / row["tokens_per_s"], **row}
+            planned = planned_speed(devices, "auto")
+            yield {
+                "part": "plan",
+                "planned_over_measured": planned["with_guesses"]["code"] / row["tokens_per_s"],
+                "without_drafts": planned["tokens_per_s"] * row["ratio"] / row["tokens_per_s"],
+                **row,
+            }
         if "scripted" in parts:
             yield {"part": "scripted", "delay_ms": 0, **room.speedup(ACCEPTANCE_RATE, share * room.pass_cpu_ms)}
         if "rejected" in parts:
