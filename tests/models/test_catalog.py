@@ -76,8 +76,7 @@ def test_every_name_of_the_catalog_means_its_own_row_and_finds_what_it_pulls():
 
 def test_every_model_with_a_head_names_a_repository_of_the_same_model():
     families = ("qwen3.5", "qwen3.6", "qwen3.8", "gemma4")
-    others = ("glm-4.7-flash", "glm-5.2", "glm-5.3-flash", "mimo-v2.5", "qwen3.8-flash-next")
-    others += ("nemotron-3.5-lightning:30b-a3b",)
+    others = ("glm-5.2", "glm-5.3-flash", "mimo-v2.5", "qwen3.8-flash-next", "nemotron-3.5-lightning:30b-a3b")
     for row in CATALOG:
         has_head = (catalog.family_of(row.name) in families and not row.only_whole) or row.name in others
         assert bool(row.head) == has_head
