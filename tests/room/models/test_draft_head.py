@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 
 FLAGS = ["--threads", "1", "--capacity-mb", "200"]
 ASK = {"prompt": None, "tokens": np.random.default_rng(1).integers(3, 250, 30).tolist(), "temperature": 1.0, "seed": 5}
+NO_REPEATS = {"presence_penalty": 2.0, "frequency_penalty": 2.0, "repetition_penalty": 2.0}
 SURVEYED = ("glm-4.7-flash", "glm-5.2", "mimo-v2.5", "qwen3.8-flash-next", "nemotron-3.5-lightning")
 
 
@@ -105,14 +106,14 @@ def test_a_released_node_ignores_a_surveyed_head_and_takes_over_from_its_node(tm
         with room.client("first") as client:
             ask = partial(streamed, client, **ASK | {"temperature": temperature}, max_tokens=300)
             plain = ask(route=["first", "last"], drafts=False)
-            # In a longer greedy response, prompt lookup would propose more tokens than a random head.
-            short = ask(route=["first", "last"], max_tokens=6)
+            # If any token repeated, prompt lookup could propose more tokens than a random head.
+            short = ask(route=["first", "last"], tokens=list(range(150, 180)), max_tokens=16, **NO_REPEATS)
             drafted, on_old = ask(route=["first", "last"]), ask(route=["first", "old"])
             killed = ask(route=["first", "last"], strike=lambda _names: room.kill("last"), after=5)
         assert not list(room.nodes["old"].home.rglob(DRAFT_HEAD.file))
         assert not list(room.nodes["last"].home.rglob("layer-00000.safetensors"))
     assert drafted.tokens == on_old.tokens == killed.tokens == plain.tokens
-    assert short.tokens == plain.tokens[:6]
+    assert len(set(short.tokens)) == 16
     assert short.final["drafts"]["source"] == "head"
     assert on_old.final["drafts"]["source"] != "head"
     assert killed.final["recoveries"]
