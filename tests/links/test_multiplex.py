@@ -236,7 +236,7 @@ def test_after_goaway_running_streams_finish_and_new_ones_are_refused() -> None:
 
 
 @dataclass
-class End_:  # noqa: N801  # the name End is the frame's
+class End_:  # the name End is the frame's
     mux: Multiplexer
     sent: dict[int, list[bytes]] = field(default_factory=dict)
     got: dict[int, list[bytes]] = field(default_factory=dict)
