@@ -44,7 +44,7 @@ fetch_python() (
         printf '%s\n' "$script" | UV_UNMANAGED_INSTALL=$scratch sh >&2 || exit
         PATH=$scratch:$PATH
     fi
-    UV_PYTHON_INSTALL_DIR=$pythons UV_PYTHON_INSTALL_BIN=0 uv python install 3.13
+    UV_PYTHON_INSTALL_DIR=$pythons UV_PYTHON_INSTALL_BIN=0 uv python install 3.15
 )
 
 python_command() {
@@ -62,7 +62,7 @@ python_command() {
 }
 
 run_installer "$@"
-echo "this device has no Python for meshd; fetching Python 3.13 with uv into $pythons" >&2
+echo "this device has no Python for meshd; fetching Python 3.15 with uv into $pythons" >&2
 fetch_python && run_installer "$@"
 echo "meshd: no Python can be fetched; run this, and then the installer again: $(python_command)" >&2
 exit 1

@@ -1,7 +1,7 @@
 # One node. From the root of a checkout:  docker build -f deploy/Dockerfile -t meshd .
 # An entry without layers, 2 GB smaller:   docker build -f deploy/Dockerfile --build-arg EXTRAS= -t meshd:entry .
 # llama.cpp instead of torch:              docker build -f deploy/Dockerfile --build-arg EXTRAS='[gguf]' -t meshd:gguf .
-FROM python:3.12-slim AS build
+FROM python:3.15-slim AS build
 ARG EXTRAS=[engine]
 RUN case "$EXTRAS" in *gguf*) apt-get update && apt-get install -y --no-install-recommends g++ ;; esac
 WORKDIR /source
@@ -15,7 +15,7 @@ RUN python -m meshd.install.kernels all
 RUN CMAKE_ARGS="-C /source/meshd/install/llama.cmake" \
     pip install --extra-index-url https://download.pytorch.org/whl/cpu -c constraints.txt ".${EXTRAS}"
 
-FROM python:3.12-slim
+FROM python:3.15-slim
 # llama.cpp links to OpenMP.
 RUN apt-get update && apt-get install -y --no-install-recommends libgomp1 && rm -r /var/lib/apt/lists/*
 RUN useradd --system --uid 10001 --create-home meshd && install -d -o meshd -g meshd -m 700 /var/lib/meshd

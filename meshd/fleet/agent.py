@@ -29,7 +29,7 @@ MODULES: Final = (
     *(f"install.services.{name}" for name in _SERVICES.split()),
     *(f"fleet.device.{name}" for name in _DEVICE.split()),
 )
-_PYTHONS: Final = ("python3", "python3.14", "python3.13", "python3.12", "python3.11")
+_PYTHONS: Final = ("python3", "python3.15", "python3.14", "python3.13", "python3.12", "python3.11")
 # This Python one-liner reads the agent's length-prefixed source code from stdin and runs it.
 _READ: Final = "import sys; stdin = sys.stdin.buffer; exec(stdin.read(int(stdin.readline())))"
 _NEW_ENOUGH: Final = "import sys; sys.exit(sys.version_info < (3, 11))"

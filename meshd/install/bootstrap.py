@@ -411,7 +411,7 @@ def _download(url: str) -> bytes:
 
 UV_VERSION: Final = "0.13.15"
 # The installer downloads this version of Python if the device has no suitable one.
-FETCHED_PYTHON: Final = "3.13"
+FETCHED_PYTHON: Final = "3.15"
 _PYTHON_DOWNLOAD_TIMEOUT_S: Final = 3600.0
 _PYTHON_MINOR_VERSIONS: Final = range(15, 10, -1)
 # Homebrew, python.org and MacPorts install Python in these folders.
@@ -596,8 +596,8 @@ def _python_command_of_a_mac() -> str:
     native_brew = "/opt/homebrew/bin/brew" if architecture() == "aarch64" else "/usr/local/bin/brew"
     if shutil.which("brew") == native_brew:
         return f"brew install python@{FETCHED_PYTHON}"
-    package = "python-3.13.7-macos11.pkg"
-    return f"curl -fO https://www.python.org/ftp/python/3.13.7/{package} && open {package}"
+    package = "python-3.15.0-macos11.pkg"
+    return f"curl -fO https://www.python.org/ftp/python/3.15.0/{package} && open {package}"
 
 
 # --- environments -----------------------------------------------------------------------------------------------------

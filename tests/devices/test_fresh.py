@@ -46,7 +46,7 @@ def installs(device, shell, line):
     device.publish_python()
     status, said = device.paste(shell, line)
     assert status == 0, said
-    assert "fetching Python 3.13 with uv" in said
+    assert "fetching Python 3.15 with uv" in said
     device.paste(shell, re.search("not on your PATH yet; run this once: (.*)", said)[1])
     return said
 

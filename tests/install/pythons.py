@@ -25,8 +25,8 @@ def program(path, script):
 def uv_script(home, request, machine="x86_64", real=None):
     """Return a uv that has a Python only for ``request``."""
     python = program(home / "published", python_script(machine, real))
-    folder = '"$UV_PYTHON_INSTALL_DIR/cpython-3.13.1-any/bin"'
-    copies = f'cp "{python}" {folder}/python3 && cp "{python}" {folder}/python3.13'
+    folder = '"$UV_PYTHON_INSTALL_DIR/cpython-3.15.1-any/bin"'
+    copies = f'cp "{python}" {folder}/python3 && cp "{python}" {folder}/python3.15'
     finds = f'[ "$*" = "python find {request}" ] && echo {folder}/python3 && exit'
     return f'{finds}; [ "$*" = "python install {request}" ] && mkdir -p {folder} && {copies}'
 
@@ -58,4 +58,4 @@ def bare_device(home, monkeypatch, system, machine):
 
 
 def fetched():
-    return str(Path.home() / ".local/share/uv/python/cpython-3.13.1-any/bin/python3.13")
+    return str(Path.home() / ".local/share/uv/python/cpython-3.15.1-any/bin/python3.15")

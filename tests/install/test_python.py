@@ -56,22 +56,22 @@ def test_uv_comes_from_the_index_only_with_its_hash_and_leaves_just_a_python(hom
     tag, _ = bootstrap._UV_WHEELS["Linux", "x86_64"]
     file = home / f"uv-{bootstrap.UV_VERSION}-py3-none-{tag}.whl"
     with zipfile.ZipFile(file, "w") as wheel:
-        wheel.write(program(home / "uv", uv_script(home, "3.13")), f"uv-{bootstrap.UV_VERSION}.data/scripts/uv")
+        wheel.write(program(home / "uv", uv_script(home, "3.15")), f"uv-{bootstrap.UV_VERSION}.data/scripts/uv")
     with pytest.raises(InstallFailed):
         bootstrap.suitable_python()
     assert "no intact uv" in capsys.readouterr().err
     monkeypatch.setitem(bootstrap._UV_WHEELS, ("Linux", "x86_64"), (tag, hashlib.sha256(file.read_bytes()).hexdigest()))
     assert bootstrap.suitable_python() == fetched()
-    assert "fetching Python 3.13 with uv" in capsys.readouterr().err
+    assert "fetching Python 3.15 with uv" in capsys.readouterr().err
     assert [each.name for each in (home / ".local/share").iterdir()] == ["uv"]
 
 
 @pytest.mark.parametrize(
     ("system", "tool", "command"),
     [
-        ("Linux", "emerge", "uv python install 3.13"),
+        ("Linux", "emerge", "uv python install 3.15"),
         ("Linux", "dnf", "sudo dnf install -y python3.12"),
-        ("Windows", "winget", "winget install -e --id Python.Python.3.13"),
+        ("Windows", "winget", "winget install -e --id Python.Python.3.15"),
     ],
 )
 def test_where_none_can_be_fetched_the_last_words_are_a_command(home, monkeypatch, capsys, *, system, tool, command):

@@ -54,7 +54,10 @@ class Fresh(Foreign):
     def __init__(self, name, layers):
         super().__init__(name)
         self.layers = layers
-        self.wheels = [*package_index.wheels("x86_64"), *package_index.installers_wheels()]
+        self.wheels = [
+            *package_index.wheels("x86_64", python=bootstrap.FETCHED_PYTHON),
+            *package_index.installers_wheels(),
+        ]
         self._python = conda.python(bootstrap.FETCHED_PYTHON)
         self._downloads = _downloads(self._python, next(each for each in self.wheels if each.name.startswith("uv-")))
 

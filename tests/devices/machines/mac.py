@@ -12,6 +12,7 @@ import psutil
 
 from meshd.cli.local_room import free_ports
 from meshd.install.archives import ARCHIVES
+from meshd.install.bootstrap import FETCHED_PYTHON
 from tests.checkout import copy_checkout
 from tests.devices.supplies import conda, libraries, package_index
 from tests.devices.supplies.cache import run
@@ -71,8 +72,8 @@ class Mac:
         for tool in _TOOLS:
             (self.home / "bin" / tool).symlink_to(shutil.which(tool))
         (self.home / "bin/python3").symlink_to(conda.python("3.9") / "python/bin/python3")
-        newer = conda.python(package_index.PYTHON) / "python/bin/python3"
-        program(self.home / "bin/uv", uv_script(self.home, "cpython-3.13-macos-aarch64-none", "arm64", newer))
+        newer = conda.python(FETCHED_PYTHON) / "python/bin/python3"
+        program(self.home / "bin/uv", uv_script(self.home, "cpython-3.15-macos-aarch64-none", "arm64", newer))
         launchctl = shlex.join(map(str, (sys.executable, "-I", _HERE / "launchctl.py", self.home / "launchd")))
         program(self.home / "bin/launchctl", f'exec {launchctl} "$@"')
         (self.home / "launchd/variables").write_text(json.dumps(self._of_the_system))
@@ -80,7 +81,7 @@ class Mac:
     def _add_downloads(self):
         """The archive for Apple silicon is this Linux's with Metal's stand-in, so the checkout pins that one's hash."""
         downloads = self.home / "downloads"
-        for file in (*package_index.wheels("x86_64"), *package_index.installers_wheels()):
+        for file in (*package_index.wheels("x86_64", python=FETCHED_PYTHON), *package_index.installers_wheels()):
             if not (downloads / file.name).exists():
                 (downloads / file.name).symlink_to(file)
         (official,) = ARCHIVES["Darwin", "aarch64"][0].files

@@ -10,7 +10,7 @@ from tests.devices.supplies.cache import cached, llama_source, run
 from tests.released.checkout import export
 
 ROOT = Path(__file__).parents[3]
-PYTHON = "3.13"  # of every device
+PYTHON = "3.13"  # Debian 13 has this version. Devices use it unless the installer fetches a Python for them.
 # pip chooses wheels for another system, but not dependencies.
 BINDINGS_NEED = ("diskcache", "typing-extensions")
 WINDOWS_NEEDS = ("psutil", "colorama", "cffi")
@@ -45,12 +45,12 @@ def _wheels(folder, python, platforms, requirements, constraints):
     )
 
 
-def wheels(system, checkout=ROOT):
+def wheels(system, checkout=ROOT, python=PYTHON):
     """Return the files that an installation on one of `PLATFORMS` asks for."""
     project = tomllib.loads((checkout / "pyproject.toml").read_text())["project"]
     pip = "==".join(bootstrap.PIP_WHEEL.split("-")[:2])
     requirements = (*project["dependencies"], *BINDINGS_NEED, pip, *(WINDOWS_NEEDS if system == "windows" else ()))
-    folder = _wheels(PYTHON, PLATFORMS[system], requirements, (checkout / "constraints.txt").read_text())
+    folder = _wheels(python, PLATFORMS[system], requirements, (checkout / "constraints.txt").read_text())
     return [*folder.glob("*.whl"), llama_source().parents[2] / llama.SOURCE.name]
 
 

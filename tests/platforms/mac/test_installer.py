@@ -11,7 +11,7 @@ from tests.install.pythons import bare_device, fetched, install_sh, program, pub
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="shell scripts stand for the Mac's programs")
 
 APP = "/Library/Frameworks/Python.framework/Versions/3.13/Resources/Python.app/Contents/MacOS/Python"
-NATIVE = "cpython-3.13-macos-aarch64-none"
+NATIVE = "cpython-3.15-macos-aarch64-none"
 
 
 @pytest.fixture
