@@ -29,7 +29,7 @@ help: ## what can be made
 
 .venv/base: pyproject.toml constraints.txt
 	@echo "== setting up .venv (a minute or two the first time)"
-	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11) and "meshd needs Python 3.11 or newer; say make PYTHON=python3.12")'
+	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11) and "meshd needs Python 3.11 or newer; say make PYTHON=python3.15")'
 	@test -x $(BIN)/pip || "$(PYTHON)" -m venv .venv
 	@$(BUILD_KERNELS) best || true
 	@echo "== installing meshd's dependencies"
@@ -101,7 +101,8 @@ test-mac: ALSO = tests/platforms
 		cd .venv/system/lib/python3* && rmdir site-packages && ln -s ../../../lib/python3*/site-packages .; \
 	else \
 		$(SYSTEM_PYTHON) -m venv .venv/system && \
-		.venv/system/bin/python -m pip install -q --no-compile -c constraints.txt -e '.[engine,dev]'; \
+		.venv/system/bin/python -m pip install -q --no-compile -c constraints.txt -e '.[engine,dev]' && \
+		VENV=.venv/system .ci/gguf; \
 	fi
 	@touch $@
 

@@ -34,7 +34,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: make .venv/gguf && test -e .venv/gguf
       - run: make lint lint-platforms test-all
 
@@ -43,7 +43,7 @@ jobs:
       fail-fast: false
       matrix:
         os: [macos-15, windows-2025]
-        python: ["3.11", "3.13"]
+        python: ["3.11", "3.15"]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 45
     steps:
