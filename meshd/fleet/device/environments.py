@@ -178,7 +178,7 @@ def _add_packages(place: Path, carried: Path, request: dict[str, Any], what: lis
         unpack.install(place, carried.glob("*.whl"))
         return
     names = [carried / name for name in what]
-    words = ["install", "--no-compile", "--find-links", carried, *request["index"], *names]
+    words: list[str | Path] = ["install", "--no-compile", "--find-links", carried, *request["index"], *names]
     pip.call(words, carried, python=place / "bin/python")
     if not (place / "bin/meshd").exists():  # pip skipped the wheel, because another meshd is installed system-wide.
         unpack.install(place, [carried / request["wheel"]])

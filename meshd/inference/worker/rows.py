@@ -17,7 +17,7 @@ from meshd.models.dtypes import DTYPES
 MAX_ACTIVATION: Final = 1e8
 """Hidden state values above this magnitude are rejected as diverging or corrupt. Published models peak near 1e5."""
 
-ARRAY_DTYPES: Final = {"bf16": np.dtype("<u2"), "fp16": np.dtype("<f2"), "fp32": np.dtype("<f4")}
+ARRAY_DTYPES: Final[dict[str, np.dtype]] = {"bf16": np.dtype("<u2"), "fp16": np.dtype("<f2"), "fp32": np.dtype("<f4")}
 """The numpy dtype for each wire dtype."""
 
 _SIGN: Final = np.uint16(0x8000)

@@ -432,7 +432,7 @@ def refuse_not_finite(folder: Path, tensors: Iterable[TensorInfo], read_bytes: C
     for tensor in tensors:
         form = _EXPONENTS.get(tensor.dtype)
         if form is not None:
-            kind, exponent = np.dtype(form[0]), form[1]
+            kind, exponent = form
             with (folder / tensor.file).open("rb") as file:
                 file.seek(tensor.start)
                 left = tensor.size_bytes

@@ -183,12 +183,12 @@ class _VisibleCells:
         row = column = 0
         for group in self:
             column = column if row % self._rows else 0
-            placed.append((group, *divmod(row, self._rows), column))
+            placed.append((group, row // self._rows, row % self._rows, column))
             row += len(group.sees)
             column += len(group.cells)
         columns = max(column + len(group.cells) for group, _, _, column in placed)
         # The padding is masked, but llama.cpp's kernel may still read its cell.
-        listed = np.full((self._slices, columns), placed[0][0].cells[0], np.int32)
+        listed: Array = np.full((self._slices, columns), placed[0][0].cells[0], np.int32)
         mask = np.full((self._slices, self._rows, columns), MASKED, np.uint16)
         bias = self._bias(columns)
         for group, number, row, column in placed:

@@ -96,7 +96,7 @@ class AttentionPlan:
             sees.append(group.sees + cell_count)
             groups.append((len(group.sees), len(group.cells)))
             cell_count += len(group.cells)
-        listed = np.concatenate(cells, dtype=np.int32)
+        listed: Array = np.concatenate(cells, dtype=np.int32)
         if listed.max(initial=0) >= self._cells:
             raise EngineFailed("llama.cpp lists a cell that its cache does not have")
         self.work.assign(listed, np.concatenate(sees, dtype=np.int32), groups)

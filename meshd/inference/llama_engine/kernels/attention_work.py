@@ -22,7 +22,9 @@ from meshd.inference.llama_engine.kernels.attention_division import (
 from meshd.inference.llama_engine.kernels.native import Kernels, Scratch
 
 # This mirrors the C struct ``Split`` in attention_split.h.
-_SPLIT: Final = np.dtype([("queries", "i4", 2), ("head", "i8"), ("scratch", "u8"), ("tops", "u4", MAX_DECODE_QUERIES)])
+_SPLIT: Final[np.dtype] = np.dtype(
+    [("queries", "i4", 2), ("head", "i8"), ("scratch", "u8"), ("tops", "u4", MAX_DECODE_QUERIES)]
+)
 # With this many threads, each waits for a stalled one about as long as summing all values alone would take. Fewer
 # threads give up sooner, because they lose less by it.
 _PATIENT_THREADS: Final = 8

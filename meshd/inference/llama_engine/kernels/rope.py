@@ -24,7 +24,7 @@ A mode sets how dimensions are paired, and whether a token has four position coo
 FACTORS: Final = 2  # This is the index of the RoPE operand that holds the frequency divisors.
 
 # This dtype mirrors the C struct ``Frequency``, which describes the rotation of one pair of dimensions.
-_FREQUENCY: Final = np.dtype([("turns", np.float64), ("magnitude", np.float32), ("axis", np.int32)])
+_FREQUENCY: Final[np.dtype] = np.dtype([("turns", np.float64), ("magnitude", np.float32), ("axis", np.int32)])
 # This is one full rotation in radians.
 _TURN: Final = Decimal(math.tau)
 

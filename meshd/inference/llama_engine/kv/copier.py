@@ -59,7 +59,8 @@ class LlamaCopier:
         return [segment.kv.sizes(block) for segment in self._segments for block in segment.blocks.of(layers)]
 
     def is_finite(self, rows: StateRows) -> bool:
-        singles = (np.frombuffer(values, np.float32) for values in (rows.log, *rows.snapshots))
+        buffers: list[Bytes] = [rows.log, *rows.snapshots]
+        singles = (np.frombuffer(values, np.float32) for values in buffers)
         return self._kv_type.is_finite(rows.planes) and all(np.isfinite(values).all() for values in singles)
 
     def read_rows(self, state: LlamaState, part: LayerRange, start: int, end: int) -> StateRows:

@@ -36,7 +36,7 @@ UNKNOWN_FORM: Final = "this version of llama.cpp stores the state of this archit
 _PREFIX_BYTES: Final = 8
 _TENSOR_HEADER_BYTES: Final = 12
 # Float16 values are moved as raw 16-bit integers.
-_HALF: Final = np.dtype("<u2")
+_HALF: Final[np.dtype] = np.dtype("<u2")
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,7 +35,7 @@ class KvType:
 
 def _has_finite_scales(planes: Iterable[Bytes]) -> bool:
     """Whether Q8_0 data holds only finite values. Only the block scales need checking, as the rest are integers."""
-    block = np.dtype([("scale", "<f2"), ("values", "i1", 32)])
+    block: np.dtype = np.dtype([("scale", "<f2"), ("values", "i1", 32)])
     return all_finite((np.frombuffer(plane, block)["scale"].tobytes() for plane in planes), "fp16")
 
 

@@ -343,7 +343,7 @@ def rescale_attention(model: int, wrong: int, right: int) -> None:
     old, new = (np.float32(1) / np.sqrt(np.float32(width)) for width in (wrong, right))
     for address in range(model, model + _MODEL_CAP_BYTES, _VALUE_ALIGNMENT):
         if (field := ctypes.c_float.from_address(address)).value == old:
-            field.value = new
+            field.value = float(new)
             return
     raise EngineFailed("this llama.cpp keeps the scale of a model's attention in an unknown way")
 
