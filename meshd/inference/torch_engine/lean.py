@@ -180,6 +180,7 @@ _FUNCTIONS: Final[Mapping[str, Mapping[str, Any]]] = {
             )
         },
         "has_guarding_hint": _for_numbers("has_guarding_hint", lambda _value: True),
+        "has_free_unbacked_symbols": _for_numbers("has_free_unbacked_symbols", lambda _value: False),
         "is_nested_int": _for_numbers("is_nested_int", lambda _value: False),
         "sym_eq": _sym_eq,
         "sym_or": lambda *values: functools.reduce(operator.or_, values),
