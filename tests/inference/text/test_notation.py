@@ -1,8 +1,9 @@
 """What a template renders is parsed back equal, in the notation that was learned from it."""
 
 import json
-import os
 import re
+from itertools import takewhile
+from operator import eq
 
 import pytest
 import trio
@@ -95,7 +96,8 @@ def written(template, thought, text, calls):
     header = prompt.partition(begin)[0]
     if "<|CHATBOT_TOKEN|>" in turn:  # Command R puts instructions before an answer that is yet to be written
         header = "".join(turn.partition("<|CHATBOT_TOKEN|>")[:2])
-    turn = END_TOKEN.split(turn[len(os.path.commonprefix([header, turn])) :])[0]  # noqa: RUF071  # these are no paths
+    shared = sum(takewhile(bool, map(eq, header, turn)))
+    turn = END_TOKEN.split(turn[shared:])[0]
     if begin in prompt:
         return turn.lstrip().removeprefix(begin), end in turn
     return turn, False
