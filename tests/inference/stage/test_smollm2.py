@@ -59,14 +59,28 @@ def _greedy(chain: Chain, ids: torch.Tensor, tokens: int, session: Session | Non
         at += 1
 
 
-def test_w29_two_stages_answer_as_transformers_does(plain: Any, chain: Chain, capital: torch.Tensor) -> None:
-    """Logits in bf16 are an eighth apart here, so two can be exactly equal. Either is then the greedy token."""
-    expected = plain.generate(capital[None], max_new_tokens=ANSWER, do_sample=False)[0, len(capital) :].tolist()
-    ids = torch.cat([capital, torch.tensor(expected[:-1])])
+def test_w29_two_stages_answer_as_transformers_does(
+    smollm2: Path, plain: Any, chain: Chain, capital: torch.Tensor
+) -> None:
+    """The logits are as close to fp32 as those of transformers in bf16, and the greedy tokens differ only at near ties.
+
+    Logits in bf16 are an eighth apart here, and either side may be off by that much.
+    """
+    from transformers import AutoModelForCausalLM
+
+    answer = plain.generate(
+        capital[None], max_new_tokens=ANSWER, do_sample=False, output_logits=True, return_dict_in_generate=True
+    )
+    expected, theirs = answer.sequences[0, len(capital) :], torch.cat(answer.logits)
+    ids = torch.cat([capital, expected[:-1]])
     logits = chain.walk(chain.session(len(capital)), ids, [len(capital)] + [1] * (ANSWER - 1))[-ANSWER:]
-    greedy = [(row == row.max()).nonzero().flatten().tolist() for row in logits]
-    assert greedy[0] == [PARIS]
-    assert all(token in best and len(best) <= 2 for token, best in zip(expected, greedy, strict=True)), greedy
+    with torch.no_grad():
+        exact = AutoModelForCausalLM.from_pretrained(smollm2, dtype=torch.float32)(ids[None]).logits[0, -ANSWER:]
+    greedy = logits.argmax(-1)
+    assert greedy[0] == PARIS
+    gaps = (exact.gather(1, greedy[:, None]) - exact.gather(1, expected[:, None])).abs()
+    assert gaps.max() < 2 / 8, (greedy, expected)
+    assert (logits - exact).abs().mean() < 1.5 * (theirs - exact).abs().mean()
     assert all(stage.deterministic for stage in chain.stages)
 
 
