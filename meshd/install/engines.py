@@ -530,7 +530,7 @@ def _torch(*, pypi: bool) -> InstalledEngine:
     if is_termux() or intel_mac or architecture() not in ("x86_64", "aarch64"):
         where = "Android" if is_termux() else f"{platform.system()} on {architecture()}"
         raise InstallFailed(f"there is none for {where}; GGUF models need only `meshd install gguf`")
-    present = [each.version for each in metadata.distributions(name="torch")]
+    present = wheel.installed_versions("torch")
     if not pypi and platform.system() == "Linux" and not present:
         bounds = next(name for name in requirements("engine") if name.startswith("torch"))
         build, *source = _cpu_torch()

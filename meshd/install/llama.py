@@ -68,7 +68,7 @@ def origin_of(folder: Path) -> Archive | None:
 def has_bindings() -> bool:
     """Return whether the pinned version of the bindings is installed."""
     importlib.invalidate_caches()
-    return [each.version for each in metadata.distributions(name=PACKAGE)][:1] == [VERSION]
+    return wheel.installed_versions(PACKAGE)[:1] == [VERSION]
 
 
 def try_library(folder: Path, *, bindings: bool, kind: BuildKind = "official") -> Trial:

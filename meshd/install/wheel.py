@@ -112,6 +112,11 @@ def _metadata_files() -> dict[str, bytes]:
     return {f"{_INFO}/{name}": text.encode() for name, text in texts.items() if text}
 
 
+def installed_versions(package: str) -> list[str]:
+    """Return the versions of a package on the import path, leaving out any whose installation was interrupted."""
+    return [each.version for each in metadata.distributions(name=package) if each.read_text("METADATA")]
+
+
 def installed_wheel(package: str, module: str) -> bytes:
     """Return the wheel of another installed package, without its headers and tools. Raises OSError, PackageNotFoundError."""
     found = metadata.distribution(package)

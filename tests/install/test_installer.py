@@ -15,7 +15,7 @@ from meshd.errors import GrammarFailed
 from meshd.inference.worker.decoding import masks
 from meshd.install import bootstrap, engines, llama
 from meshd.install.bootstrap import InstallFailed
-from meshd.install.wheel import WHEEL_NAME, own_wheel
+from meshd.install.wheel import WHEEL_NAME, installed_versions, own_wheel
 
 
 @pytest.mark.slow
@@ -292,3 +292,11 @@ def test_an_installation_without_an_engine_has_a_folder_for_its_settings(tmp_pat
     monkeypatch.setattr(bootstrap, "install", lambda _source: bootstrap._program("meshd"))
     assert bootstrap.main([".", "--engine", "none"]) == 0
     assert (tmp_path / "state").is_dir()
+
+
+def test_an_interrupted_installation_does_not_count(tmp_path, monkeypatch):
+    (tmp_path / "example-1.0.dist-info").mkdir()
+    monkeypatch.syspath_prepend(tmp_path)
+    assert installed_versions("example") == []
+    (tmp_path / "example-1.0.dist-info/METADATA").write_text("Name: example\nVersion: 1.0\n")
+    assert installed_versions("example") == ["1.0"]

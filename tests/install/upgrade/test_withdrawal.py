@@ -16,7 +16,9 @@ from meshd.install.upgrade.service import UpgradeService
 ADA = "a" * 32
 FILES = {"meshd/__init__.py": b""}
 BUILD = wheel.build_hash(FILES.items())
-SEND = BuildWheel("1", BUILD, wheel.pack("meshd-1.dist-info", FILES))
+SEND = BuildWheel(
+    "1", BUILD, wheel.pack("meshd-1.dist-info", {**FILES, "meshd-1.dist-info/METADATA": b"Name: meshd\n"})
+)
 
 
 def follow(state, *orders):
