@@ -166,6 +166,10 @@ def unreported_gap(home):
     held = {layer for model in ours for layer in range(*model["layers"] or (0,))}
     if not ours or len(held) == ours[0]["num_layers"]:
         return ""
+    if not held and all(model["state"] == "idle" for model in ours):
+        # The survivors have evicted the model for another one. That is no gap if a request loads it again.
+        running[0].post("/v1/completions", {"model": CHAT, "prompt": "a", "max_tokens": 1})
+        return f"a request at {running[0].name} does not load the idle model"
     findings = running[0].findings()
     is_reported = any(finding["code"] in _FAULT_CODES for finding in findings)
     return "" if is_reported else f"{running[0].name} does not report that only {sorted(held)} are loaded: {findings}"

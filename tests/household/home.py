@@ -81,6 +81,11 @@ class Device(contextlib.ExitStack):
         except httpx.HTTPError:
             return None
 
+    def post(self, path, body):
+        """Send a request whose response does not matter."""
+        with contextlib.suppress(httpx.HTTPError):
+            self._http.post(self.node.url + path, json=body, timeout=60)
+
     def meshd(self, *arguments):
         """Run a command as the device's owner."""
         command = [*self._shell, f"MESHD_STATE_DIR={self.disk}", sys.executable, "-m", "meshd", *arguments]
