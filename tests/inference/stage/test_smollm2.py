@@ -77,7 +77,7 @@ def test_w29_two_stages_answer_as_transformers_does(
     with torch.no_grad():
         exact = AutoModelForCausalLM.from_pretrained(smollm2, dtype=torch.float32)(ids[None]).logits[0, -ANSWER:]
     greedy = logits.argmax(-1)
-    assert greedy[0] == PARIS
+    assert (logits[0] == logits[0].max()).nonzero().flatten().tolist() == [PARIS]
     gaps = (exact.gather(1, greedy[:, None]) - exact.gather(1, expected[:, None])).abs()
     assert gaps.max() < 2 / 8, (greedy, expected)
     assert (logits - exact).abs().mean() < 1.5 * (theirs - exact).abs().mean()
