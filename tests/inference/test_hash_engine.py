@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.errors import BadTensor, Busy, EngineFailed, NeedRows, RangeNotHeld
-from meshd.inference.engine import Engine, Ran, Run, Sampling
+from meshd.inference.engine import Engine, Opening, Ran, Run, Sampling
 from meshd.inference.hash_engine import reference
 from meshd.inference.hash_engine.arithmetic import ROW_BYTES, HashArithmetic
 from meshd.inference.hash_engine.engine import HashEngine
@@ -297,6 +297,24 @@ def test_a_cancelled_leader_leaves_the_others_their_turn() -> None:
         assert len(out) == 2
         assert trio.current_time() == pytest.approx(0.7)  # the pass that nobody wanted ended at once
         assert engine.health().queue_depth == 0
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_a_cancelled_task_does_not_reopen_a_dropped_session() -> None:
+    async def main() -> None:
+        engine = HashEngine(SPEC, WHOLE)
+        prompt = ids(*range(200))
+        opening = Opening(S, WHOLE, "", prompt, 256)
+        await engine.open(opening)
+        await compute(engine, run(S, WHOLE, 0, prompt))
+        with trio.CancelScope() as scope:
+            scope.cancel()
+            engine.drop(S)
+            await engine.open(opening)
+        await trio.testing.wait_all_tasks_blocked()
+        assert engine.health().sessions == 0
+        assert (await engine.open(opening)).have
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 

@@ -71,6 +71,9 @@ class WorkerCaller(ABC):
             else:
                 put.send_nowait(what)
 
+        # A cancelled task runs on until its next checkpoint. Its call could reopen a session that has just been dropped,
+        # and nothing would drop that again.
+        await trio.lowlevel.checkpoint_if_cancelled()
         number = self.call(message, answer)
         try:
             reply = await take.receive()
