@@ -401,8 +401,8 @@ class Lost(_OfAttempt, frozen=True):
 
     ``passing`` marks a temporary condition. With FULL, other sessions or a draft model will free memory, and the
     request may wait indefinitely. With RESET, the sender has reconnected to ``node``, and only messages were lost. With
-    STALE, the node is restarting its engine. A full hop is ``ahead`` if it keeps much more of the session's KV cache than
-    its standbys have, and so is worth waiting for.
+    STALE, the node is restarting its engine. A full node is ``ahead`` if, for one of the session's hops, it keeps much more
+    of the KV cache than any standby has, and so is worth waiting for.
     """
 
     KIND = "chain.lost"

@@ -307,6 +307,15 @@ class HopSession:
         """Whether the hop is waiting for its replicated KV cache to be restored (`TakeOver`)."""
         return self._restoring is not None
 
+    def is_ahead(self, *, keeps_rows: bool) -> bool:
+        """Return whether any other node would recompute many tokens whose KV state this one has.
+
+        ``keeps_rows`` is False if the engine is about to discard what it has computed. State that waits to be restored
+        stays in either case.
+        """
+        computed = self.final if keeps_rows else 0
+        return (self._latest.start if self.takes_over else computed) - self.replicated >= WAIT_TOKENS
+
     @property
     def _running_step(self) -> Step | None:
         return self._running[1].step if self._running and isinstance(self._running[1], _Queued) else None
@@ -480,7 +489,9 @@ class HopSession:
                 return self._ask_upstream(self._want, now)
         return [*self._serve_pending_needs(now), *self._start_next(now)]
 
-    def failed(self, ticket: int, why: LossReason, detail: str, now: float, *, passing: bool = False) -> list[Effect]:
+    def failed(
+        self, ticket: int, why: LossReason, detail: str, now: float, *, passing: bool = False, ahead: bool = False
+    ) -> list[Effect]:
         """Report to the entry node that a forward pass has failed, so that it replaces this stage.
 
         If the cause is invalid input (``ROWS``) from the previous stage, that stage is reported as failed instead.
@@ -502,15 +513,15 @@ class HopSession:
         self._want = None
         if why is LossReason.ROWS and sender is not None:
             return [Send(self.entry, Lost(self.session, attempt, *sender, why, detail), self.upstream)]
-        return [self._lost(attempt, why, detail, passing=passing, keeps_state=passing and bool(self.standbys))]
+        return [self._lost(attempt, why, detail, passing=passing, ahead=passing and ahead)]
 
-    def preempted(self, *, is_swapped: bool = False) -> list[Effect]:
+    def preempted(self, *, ahead: bool) -> list[Effect]:
         """Report to the entry node that a higher-priority session has preempted this hop."""
         # The stage was only building its KV cache for a planned migration, so there is no running route to notify.
         if self.attempt < 0:
             return []
         detail = "preempted by an earlier request"
-        return [self._lost(self.attempt, LossReason.FULL, detail, passing=True, keeps_state=is_swapped)]
+        return [self._lost(self.attempt, LossReason.FULL, detail, passing=True, ahead=ahead)]
 
     def log_read(self, ticket: int, rows: bytes, now: float) -> list[Effect]:
         """Send the saved hidden states that the engine has read back.
@@ -811,11 +822,8 @@ class HopSession:
             source, origin = item.source, item.step.plan.origin
         return None if origin is None else (source, origin)
 
-    def _lost(
-        self, attempt: int, why: LossReason, detail: str, *, passing: bool = False, keeps_state: bool = False
-    ) -> Send:
-        is_ahead = keeps_state and self.final - self.replicated >= WAIT_TOKENS
-        lost = Lost(self.session, attempt, self._self, self.layers, why, detail, passing, is_ahead)
+    def _lost(self, attempt: int, why: LossReason, detail: str, *, passing: bool = False, ahead: bool = False) -> Send:
+        lost = Lost(self.session, attempt, self._self, self.layers, why, detail, passing, ahead)
         return Send(self.entry, lost, self.upstream)
 
     def _want_rows(

@@ -171,6 +171,10 @@ class _SessionHops:
     def has_rows(self) -> bool:
         return any(self.begun.values()) or any(hop.have for hop in self.hops.values())
 
+    def is_ahead(self, *, keeps_rows: bool = True) -> bool:
+        """Return whether any hop is worth waiting for (`Lost.ahead`). A failover moves all hops of a full node together."""
+        return any(hop.is_ahead(keeps_rows=keeps_rows) for hop in self.hops.values())
+
     def computed(self) -> Computed | None:
         """Return the token ids and positions that the engine may keep in its prefix cache.
 
@@ -491,7 +495,8 @@ class HopTable:
             passing = bool(detail) and self.reclaim(step.reserve_tokens)
             freed += self._vacate_unused_spares(now) if detail else []
         if detail:
-            lost = Lost(step.session, step.attempt, self.self_id, step.layers, why, detail, passing)
+            ahead = passing and why is LossReason.FULL and state is not None and state.is_ahead()
+            lost = Lost(step.session, step.attempt, self.self_id, step.layers, why, detail, passing, ahead)
             return [*freed, Send(step.plan.entry, lost, source)]
         if state is None:
             state = self._sessions[step.session] = _SessionHops(step.plan.entry, step.plan.rank, now)
@@ -651,7 +656,8 @@ class HopTable:
         elif isinstance(job, TakeOver):
             return hop.restored(job.ticket, 0, now)
         else:
-            failed = hop.failed(job.ticket, LossReason.FULL, detail, now, passing=self.reclaim(hop.reserved))
+            passing = self.reclaim(hop.reserved)
+            failed = hop.failed(job.ticket, LossReason.FULL, detail, now, passing=passing, ahead=state.is_ahead())
             return [*self._vacate_unused_spares(now), *failed]
         self._queue.hold_place(job, state.rank)
         return [*effects, job]
@@ -729,7 +735,7 @@ class HopTable:
     def _wait(self, job: Job, hop: HopSession, detail: str, now: float) -> list[Effect]:
         state = self._sessions[job.session]
         if not (state.queues or isinstance(job, TakeOver)):  # No other replica has what a restore waits for.
-            return hop.failed(job.ticket, LossReason.FULL, detail, now, passing=True)
+            return hop.failed(job.ticket, LossReason.FULL, detail, now, passing=True, ahead=state.is_ahead())
         self._queue.add(job, state.rank)
         return []
 
@@ -760,8 +766,9 @@ class HopTable:
         """End a session's hops and notify its entry node. The caller must free the engine's state."""
         state, effects = self._sessions[session], list[Effect]()
         self.computing -= state.computing
+        ahead = state.is_ahead(keeps_rows=state.swap is _SwapState.DONE)
         for hop in state.hops.values():
-            effects += hop.preempted(is_swapped=state.swap is _SwapState.DONE)
+            effects += hop.preempted(ahead=ahead)
             self._ignore_until(session, hop.attempt)
             self.ended.emit(hop)
         state.hops, state.begun, state.swap = {}, {}, _SwapState.NOT_STARTED

@@ -1,0 +1,69 @@
+"""A full node tells the entry node whether it is worth waiting for (`Lost.ahead`)."""
+
+import pytest
+from msgspec import structs
+
+from meshd.chain.effects import SwapOut, TakeOver
+from meshd.chain.messages import LossReason, Lost
+from meshd.chain.prefix_cache.thresholds import WAIT_TOKENS
+from meshd.chain.relay.hops import HeldLayers, RunFailed
+from meshd.inference.engine import Ran
+from meshd.vocabulary import FIRST_SPARE_GENERATION, Hop, LayerRange, SessionId
+from tests.chain.relay.hop_table import compute, hops, sent
+from tests.chain.steps import ENTRY, MIDDLE, SESSION, STEP, A, B, changed
+
+FRONT = LayerRange(0, 4)
+FULL = RunFailed(LossReason.FULL)
+LONG = changed(STEP, n=2 * WAIT_TOKENS, prompt_len=2 * WAIT_TOKENS, reserve_tokens=3 * WAIT_TOKENS, rank=9)
+ON_DISK = changed(LONG, route=(Hop(B, FRONT, FIRST_SPARE_GENERATION), *STEP.plan.route), origin=None)
+OLDER = changed(STEP, session=SessionId("c" * 32), rank=1)
+
+
+def survivor(*, is_spare_replicated):
+    """Return a node that has run a long chat, from disk and from memory. A standby has all that is in memory."""
+    table = hops()
+    table.spares = {FIRST_SPARE_GENERATION: HeldLayers("d", FRONT, FIRST_SPARE_GENERATION)}
+    for step, source in ((ON_DISK, ENTRY), (LONG, B)):
+        table.settle(compute(table.receive(step, source, 0.0)), Ran(), 0.0)
+    table.hop(SESSION, MIDDLE).replicated = LONG.n
+    table.hop(SESSION, FRONT).replicated = LONG.n * is_spare_replicated
+    return table
+
+
+def reports(effects):
+    return {(lost.passing, lost.ahead) for _, lost in sent(effects) if isinstance(lost, Lost)}
+
+
+@pytest.mark.parametrize("is_spare_replicated", [True, False])
+def test_a_hop_without_memory_speaks_for_the_other_hops_of_its_node(is_spare_replicated):
+    table = survivor(is_spare_replicated=is_spare_replicated)
+    table.settle(compute(table.receive(OLDER, A, 0.0)), Ran(), 0.0)
+    job = compute(table.receive(changed(LONG, seq=2, start=LONG.n, n=1), B, 0.0))
+    assert reports(table.settle(job, FULL, 0.0)) == {(True, not is_spare_replicated)}
+
+
+@pytest.mark.parametrize("is_spare_replicated", [True, False])
+def test_a_node_that_is_freeing_memory_for_the_chat_is_worth_waiting_for(is_spare_replicated):
+    table = survivor(is_spare_replicated=is_spare_replicated)
+    table.held = structs.replace(table.held, layers=MIDDLE, kv_tokens=LONG.reserve_tokens)
+    table.reclaim = lambda _tokens: True
+    longer = changed(LONG, seq=2, start=LONG.n, n=1, reserve_tokens=LONG.reserve_tokens + 1)
+    assert reports(table.receive(longer, B, 0.0)) == {(True, not is_spare_replicated)}
+
+
+def test_every_hop_of_a_preempted_chat_gives_the_same_advice():
+    table = survivor(is_spare_replicated=False)
+    table.is_swappable = lambda _hop: True
+    older = compute(table.receive(OLDER, A, 0.0))
+    assert table.settle(older, FULL, 0.0) == [SwapOut(SESSION)]
+    table.swapped_out(SESSION)
+    assert reports(table.settle(older, FULL, 0.0)) == {(True, True)}
+
+
+def test_a_chat_that_is_preempted_before_its_restore_still_has_its_state_there():
+    table = hops()
+    table.copied = lambda _session, _layers: LONG.n
+    (restore,) = table.receive(changed(LONG, start=LONG.n, n=1), A, 0.0)
+    assert isinstance(restore, TakeOver)
+    table.copied = lambda _session, _layers: 0
+    assert reports(table.settle(compute(table.receive(OLDER, A, 0.0)), FULL, 0.0)) == {(True, True)}
