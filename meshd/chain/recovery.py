@@ -403,6 +403,7 @@ class ReplacementPolicy:
         self._failures = NodeFailures(replicas.stamp)
         self._tried: set[NodeId] = set()
         self._frozen: set[NodeId] = set()  # The engines of these nodes were frozen during the current token.
+        self._reloading: set[NodeId] = set()  # These nodes have lost only their in-memory engine during this token.
         self._bypassed = False
         self._awaited: set[NodeId] = set()
         # Since this time, in-memory replicas have been available for the layers that run from disk.
@@ -418,6 +419,10 @@ class ReplacementPolicy:
         if why is not LossReason.FULL:
             self._awaited.discard(node)
             self._replicas.penalise(node, reporter=reporter, now=now)
+
+    def engine_lost(self, hop: Hop) -> None:
+        """Record a node's own report that the engine of ``hop`` is gone. A replica's loss leaves its spares intact."""
+        self._reloading = self._reloading - {hop.node_id} if hop.from_disk else self._reloading | {hop.node_id}
 
     def await_memory(self, node: NodeId, *, is_awaited: bool) -> None:
         """Set whether the request stays on a full node until the next token, although other replicas are free."""
@@ -444,6 +449,7 @@ class ReplacementPolicy:
         """Forget which nodes were tried for the previous token."""
         self._tried.clear()
         self._frozen.clear()
+        self._reloading.clear()
         self._awaited.clear()
         self._bypassed = False
 
@@ -486,9 +492,14 @@ class ReplacementPolicy:
         A node that is only reloading its in-memory layers keeps the state of the stages that it runs from disk, so
         those stages are not replaced.
         """
-        at_bad = [hop for hop in route if hop.node_id in bad]
-        lost = [hop for hop in at_bad if hop.node_id in unrecoverable or not self._replicas.has_spare(hop)] or at_bad
+        lost = self._lost_hops(route, bad, keeping_spares=bad)
         return reroute(route, lost, reason=reason, replicas=self._replicas, tiers=[unrecoverable], now=now, spares=True)
+
+    def _lost_hops(self, route: Route, bad: Set[NodeId], *, keeping_spares: Set[NodeId]) -> list[Hop]:
+        """Return the hops on the ``bad`` nodes, except those that the nodes in ``keeping_spares`` still run from disk."""
+        intact = keeping_spares - self._failures.unrecoverable()
+        at_bad = [hop for hop in route if hop.node_id in bad]
+        return [hop for hop in at_bad if not (hop.node_id in intact and self._replicas.has_spare(hop))] or at_bad
 
     def beside(
         self, route: Route, slow: Set[NodeId], reason: str, now: float, *, spares: bool = False
@@ -566,7 +577,7 @@ class ReplacementPolicy:
         *,
         spares: bool = False,
     ) -> Rerouted:
-        hops = [hop for hop in route if hop.node_id in bad]
+        hops = self._lost_hops(route, bad, keeping_spares=self._reloading if reason == "reset" else set())
         attempt = partial(reroute, route, hops, reason=reason, replicas=self._replicas, now=now, spares=spares)
         if reason in ("full", "slow") and bad <= self._awaited:
             others = {each.node_id for hop in hops for each in self._replicas.members_overlapping(hop.layers)} - bad

@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 
 from meshd.chain.entry.replicas import DirectoryReplicas
+from meshd.chain.messages import LossReason
 from meshd.chain.prefix_cache.kv_space import KvLoad, KvSpace
 from meshd.chain.recovery import REPLICATION_WAIT_S, ReplacementPolicy
 from meshd.chain.routing.bandit import BanditPlanner
@@ -61,3 +62,17 @@ def test_a_move_between_engines_with_different_kv_layouts_does_not_wait_for_ever
     _, move = move_within_a_node("other")
     assert move(0.0) is None
     assert not any(hop.from_disk for hop in move(REPLICATION_WAIT_S + 1).route)
+
+
+@pytest.mark.parametrize("lost", [0, 1], ids=["replica", "spare"])
+def test_a_node_that_has_reloaded_its_replica_keeps_running_the_layers_on_its_disk(monkeypatch, lost):
+    """The new engine has those layers too, but not yet their KV cache."""
+    replicas, _ = move_within_a_node("paged")
+    monkeypatch.setattr(replicas, "has_spare", lambda hop: hop.from_disk)
+    route = (Hop(node(1), FRONT, 99), Hop(node(1), BACK, FIRST_SPARE_GENERATION))
+    policy = ReplacementPolicy(node(1), replicas)
+    policy.engine_lost(route[lost])
+    policy.lost(node(1), LossReason.STALE, node(1), 0.0)
+    found = policy.around(route, {node(1)}, "reset", node(1), 0.0).route
+    assert found
+    assert [hop for hop in route if hop in found] == ([] if lost else [route[1]])

@@ -116,6 +116,7 @@ class Rerouter:
 
     def engine_lost(self, hop: Hop, why: LossReason, now: float) -> None:
         """Record a node's own report that the engine of ``hop`` has failed or is gone."""
+        self._replacements.engine_lost(hop)
         self._reloads.engine_lost(hop, now, was_computing=why is LossReason.ENGINE)
         if why is LossReason.ENGINE:  # The engine may have hung for most of the stall timeout.
             self._clock.reset_stall_timer(now)
