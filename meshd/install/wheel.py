@@ -100,9 +100,13 @@ def _package_files() -> Iterator[tuple[str, bytes]]:
     return ((name, (_PACKAGE.parent / name).read_bytes()) for name in sorted(names) if "/." not in name)
 
 
+def _distributions(package: str) -> Iterator[metadata.Distribution]:
+    """Yield the installations of a package. A checkout's egg-info or an interrupted installation has no METADATA."""
+    return (each for each in metadata.distributions(name=package) if each.read_text("METADATA"))
+
+
 def _metadata_files() -> dict[str, bytes]:
-    # A checkout's egg-info may come first on the path, and has no METADATA.
-    installed = next((each for each in metadata.distributions(name="meshd") if each.read_text("METADATA")), None)
+    installed = next(_distributions("meshd"), None)
     if installed is None:
         raise metadata.PackageNotFoundError
     texts = {name: installed.read_text(name) for name in ("METADATA", "entry_points.txt", "licenses/LICENSE")}
@@ -114,7 +118,7 @@ def _metadata_files() -> dict[str, bytes]:
 
 def installed_versions(package: str) -> list[str]:
     """Return the versions of a package on the import path, leaving out any whose installation was interrupted."""
-    return [each.version for each in metadata.distributions(name=package) if each.read_text("METADATA")]
+    return [each.version for each in _distributions(package)]
 
 
 def installed_wheel(package: str, module: str) -> bytes:
