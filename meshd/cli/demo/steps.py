@@ -232,7 +232,7 @@ class DemoRoom:
             raise _bug(f"the bandit has not noticed that {slow} is slow")
         if _share(routes, slow) > before / 2:
             raise _bug(f"the bandit still sends {_share(routes, slow):.0%} of the traffic to the slow node")
-        typer.echo(f"{slow} now has {_share(routes, slow):.0%} of the traffic")
+        typer.echo(f"{slow} now has {_share(routes, slow):.0%} of the traffic, apart from trials of new routes")
 
     def _measured_routes(self) -> list[Route]:
         """Return the routes once a measured one gets traffic. On a busy machine, the first request may not count."""
