@@ -39,6 +39,7 @@ if sys.platform == "win32":
 
 else:
     _MAP_FIXED: Final = 0x10
+    _MADV_FREE: Final = 8  # This is the value on Linux.
     _PRIVATE: Final = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
     _WRITABLE: Final = mmap.PROT_READ | mmap.PROT_WRITE
     _libc: Final = ctypes.CDLL(None, use_errno=True)
@@ -67,7 +68,20 @@ else:
         if sys.platform == "darwin":  # On macOS, madvise would leave the pages resident.
             _libc.mmap(address, size, _WRITABLE, _PRIVATE | _MAP_FIXED, -1, 0)
         else:
+            if sys.platform == "linux":
+                _split_huge_pages(address, address + size)
             _libc.madvise(address, size, mmap.MADV_DONTNEED)
+
+    def _split_huge_pages(start: int, end: int) -> None:
+        """Split the huge pages, if any, that a range to be discarded covers only in part.
+
+        Linux would keep all of such a page until memory runs out. Meanwhile the discarded part counts neither as free nor
+        as this process's, so the node would take it for another program's, and shed more weights.
+        """
+        if start % _HUGE_PAGE:
+            _libc.madvise(start, _PAGE, _MADV_FREE)
+        if end % _HUGE_PAGE:
+            _libc.madvise(end - _PAGE, _PAGE, _MADV_FREE)
 
     def _release(address: int, size: int) -> None:
         _libc.munmap(address, size)
