@@ -86,6 +86,15 @@ def judge_recovery(event, cache, circumstances, spills=True):
     return None
 
 
+def was_in_prefill(recovery, events):
+    """Return whether the failover behind a `recovered` event began before its response's first token."""
+    own = [event for event in events if event.get("session") == recovery["session"]]
+    began = [event["t"] for event in own if event["ev"] == "failover" and event["t"] <= recovery["t"]]
+    answers = (event for event in own if event["ev"] == "answer")
+    first_tokens = (each["t"] - (each["timings"]["total_ms"] - each["timings"]["ttft_ms"]) / 1000 for each in answers)
+    return bool(began) and any(max(began) < first_token for first_token in first_tokens)
+
+
 def judge_log(name, text):
     """Return a violation for the first traceback in a node's log, or None."""
     _, found, rest = text.partition("Traceback (most recent call last)")

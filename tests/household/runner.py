@@ -14,7 +14,7 @@ from meshd.cli.local_room import LocalRoom
 from meshd.models.storage.store import ModelStore
 from tests.household import apps, checks
 from tests.household.home import OVERHEAD_MB, Home, running
-from tests.household.invariants import Violation, judge_log, judge_recovery, judge_response
+from tests.household.invariants import Violation, judge_log, judge_recovery, judge_response, was_in_prefill
 from tests.household.models import CHAT, SIDE_MODELS, copy_uncached, weights_mb
 from tests.household.step import Exchange, StepPlayer, in_background
 from tests.rooms import TORCH_PATIENCE_S, until
@@ -192,9 +192,17 @@ class Runner:
         circumstances.context = min(circumstances.context, self._context)
         self._check_oom_kills()
         found = [judge_response(each.request, each.response, each.expected, circumstances) for each in player.exchanges]
-        recoveries = [event for event in player.events() if event["ev"] == "recovered"]
+        events = list(player.events())
+        recoveries = [event for event in events if event["ev"] == "recovered"]
         ours = {event["node"] for device in self._ours for event in device.node.events() if event["ev"] == "listening"}
-        found += [judge_recovery(each, self._history.cache, circumstances, each["to"] in ours) for each in recoveries]
+        for each in recoveries:
+            # Without a loss, the room has moved layers by itself, at a moment that only the events tell.
+            met = (
+                circumstances
+                if circumstances.losses
+                else replace(circumstances, was_prefilling=was_in_prefill(each, events))
+            )
+            found.append(judge_recovery(each, self._history.cache, met, each["to"] in ours))
         errors = sum(bool(each.response.error) for each in player.exchanges)
         self._note(f"{len(player.exchanges)} requests, {errors} errors, {len(recoveries)} failovers")
         for violation in dict.fromkeys(found):

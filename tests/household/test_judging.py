@@ -7,7 +7,7 @@ import pytest
 from tests.household import apps
 from tests.household.apps import Request, Response
 from tests.household.history import history_of, pairs_never_met
-from tests.household.invariants import Circumstances, judge_log, judge_recovery, judge_response
+from tests.household.invariants import Circumstances, judge_log, judge_recovery, judge_response, was_in_prefill
 
 EXPECTED = Response("abc", "length", logprobs=[-1.0, -2.0, -3.0])
 
@@ -86,3 +86,10 @@ def test_a_failover_may_recompute_what_was_not_yet_replicated():
 def test_a_traceback_is_found_between_events():
     assert judge_log("d0", "{}\nWARNING slow\n{}\n") is None
     assert judge_log("d0", "{}\nTraceback (most recent call last):\nKeyError\n{}\n").detail.endswith("KeyError")
+
+
+@pytest.mark.parametrize(("failovers", "expected"), [([4.0], True), ([6.0], False), ([4.0, 6.0], False), ([], False)])
+def test_a_failover_counts_as_in_prefill_only_before_the_first_token(failovers, expected):
+    events = [{"ev": "failover", "session": "a", "t": t} for t in failovers]
+    events.append({"ev": "answer", "session": "a", "t": 9.0, "timings": {"ttft_ms": 3000, "total_ms": 7000}})
+    assert was_in_prefill({"session": "a", "t": 7.0}, events) == expected
