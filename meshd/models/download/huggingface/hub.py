@@ -316,7 +316,9 @@ class HubRepository:
         url = self._url(name)
         about = self._ask(
             f"{self.repository}/{name}",
-            lambda headers: get_hf_file_metadata(url, token=False, headers=headers, endpoint=self.endpoint),
+            lambda headers: get_hf_file_metadata(
+                url, token=False, timeout=TIMEOUT_S, headers=headers, endpoint=self.endpoint
+            ),
         )
         if about is None:
             return None
