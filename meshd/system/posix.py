@@ -34,6 +34,7 @@ __all__ = [
     "is_admin",
     "is_private",
     "is_running",
+    "is_suspended",
     "kill",
     "limit_memory",
     "link_folder",
@@ -180,14 +181,32 @@ def processor_s(pid: int) -> float:
     """Return a process's CPU time in seconds, or 0 if it has exited or is inaccessible."""
     if sys.platform in ("linux", "android"):
         with contextlib.suppress(OSError):
-            after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-            return sum(map(int, after_name[11:13])) / os.sysconf("SC_CLK_TCK")  # These fields are utime and stime.
+            utime_and_stime = _stat_fields(pid)[11:13]
+            return sum(map(int, utime_and_stime)) / os.sysconf("SC_CLK_TCK")
     else:
         import psutil  # noqa: PLC0415 - psutil is installed only on systems without /proc.
 
         with contextlib.suppress(psutil.Error):
             return float(sum(psutil.Process(pid).cpu_times()[:2]))
     return 0.0
+
+
+def is_suspended(pid: int) -> bool:
+    """Return whether a signal or a debugger has stopped a process."""
+    if sys.platform in ("linux", "android"):
+        with contextlib.suppress(OSError):
+            return _stat_fields(pid)[:1] in ([b"T"], [b"t"])
+    else:
+        import psutil  # noqa: PLC0415 - psutil is installed only on systems without /proc.
+
+        with contextlib.suppress(psutil.Error):
+            return bool(psutil.Process(pid).status() == psutil.STATUS_STOPPED)
+    return False
+
+
+def _stat_fields(pid: int) -> list[bytes]:
+    """Return the fields of a Linux process's `stat` file that follow its name."""
+    return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
 
 
 def descendants(pid: int) -> list[int]:

@@ -37,6 +37,7 @@ __all__ = [
     "is_admin",
     "is_private",
     "is_running",
+    "is_suspended",
     "kill",
     "limit_memory",
     "link_folder",
@@ -242,6 +243,15 @@ def processor_s(pid: int) -> float:
         with contextlib.suppress(psutil.Error):
             used_s += sum(psutil.Process(each).cpu_times()[:2])
     return used_s
+
+
+def is_suspended(pid: int) -> bool:
+    """Return whether a process or one of its descendants is suspended."""
+    for each in (pid, *descendants(pid)):
+        with contextlib.suppress(psutil.Error):
+            if psutil.Process(each).status() == psutil.STATUS_STOPPED:
+                return True
+    return False
 
 
 def descendants(pid: int) -> list[int]:

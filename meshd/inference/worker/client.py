@@ -21,6 +21,7 @@ from typing import Final
 
 import trio
 
+from meshd import system
 from meshd.errors import BadFrame, DoesNotFit, EngineFailed, LinkLost, MeshdError, ModelRefused
 from meshd.inference.breakpoints import Marks
 from meshd.inference.engine import (
@@ -448,6 +449,12 @@ class WorkerEngine(WorkerClient):
 
     def resize_kv(self, kv_bytes: int, then: Callable[[], None] | None = None) -> None:
         super().resize_kv(max(kv_bytes - self._info.copied_bytes, kv_bytes // 4), then)
+
+    def set_ceiling(self, ceiling: Ceiling) -> None:
+        """Send the ceiling, or kill a suspended worker that exceeds it. The system might otherwise kill another program."""
+        if ceiling.session_bytes < self._rpc.health.resident_bytes and system.is_suspended(self.pid):
+            self._child.kill("it was suspended while the device ran out of memory")
+        super().set_ceiling(ceiling)
 
     async def aclose(self) -> None:
         self._ended_by_itself = self.has_crashed

@@ -23,6 +23,7 @@ from meshd.inference.supervisor import compute
 from meshd.inference.worker import client, process
 from meshd.inference.worker.calls import messages, rpc
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions, config_for
+from meshd.planning.live_memory import Ceiling
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId
 
 SPEC = ModelSpec("tiny", "d1", "bf16", 4, 2, 9, (50 * MB,) * 4, 10 * MB, 10 * MB, True, 8, 64)
@@ -164,6 +165,23 @@ def test_a_stopped_worker_is_given_up_and_bounds_what_waits_for_it(monkeypatch: 
             assert (await engine.closed()).startswith("stopped by meshd, because it sent no heartbeat")
             await trio.testing.wait_all_tasks_blocked()
             assert [type(what) for what in told[3:]] == [EngineFailed] * 5
+
+    within(scenario)
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs SIGSTOP")
+def test_a_stopped_worker_is_killed_when_memory_runs_out():
+    async def scenario():
+        async with worker() as engine:
+            engine.set_ceiling(Ceiling(-MB, -MB))
+            await compute(engine, run_of("a"))
+            os.kill(engine.pid, signal.SIGSTOP)
+            while not system.is_suspended(engine.pid):
+                await trio.sleep(0.02)
+            engine.set_ceiling(Ceiling(-MB, MB))
+            assert system.is_suspended(engine.pid)
+            engine.set_ceiling(Ceiling(-MB, -MB))
+            assert "suspended while the device ran out of memory" in await engine.closed()
 
     within(scenario)
 
