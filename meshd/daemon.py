@@ -47,7 +47,7 @@ from meshd.eventlog import EventLog, LineFormatter, is_writable
 from meshd.gossip.invites.service import InviteService
 from meshd.gossip.room_list.service import ListService
 from meshd.hosting.engine_supply import EngineSupply
-from meshd.hosting.lifecycle.host import DRAIN_S, ModelHost, StreamHandler
+from meshd.hosting.lifecycle.host import ModelHost, StreamHandler
 from meshd.hosting.lifecycle.hosts import HostTable
 from meshd.hosting.lifecycle.observer import Observer
 from meshd.hosting.lifecycle.residency import ResidencyService
@@ -92,6 +92,7 @@ from meshd.node.systemd import Notifier
 from meshd.node.watchdog import Watchdog
 from meshd.node.yielding.policy import OwnerNeed
 from meshd.node.yielding.service import YieldService
+from meshd.planning.settings import DRAIN_S
 from meshd.status.model import ModelState
 from meshd.system.head_start import HEAD_START
 from meshd.system.python import module_command

@@ -9,7 +9,7 @@ replica's promise to keep serving some layers. A move to another range also star
 
 1. If both ranges fit in memory: load the new one, get a hold, and drop the old one.
 2. If they do not: get the hold, drop, and load. If the load fails, reload the old range. Long responses that would
-   lose their KV cache finish first, if spares let them.
+   lose their KV cache finish first, if spares let them. So does the drain of a peer that is stopping.
 3. If the new range is inside the old one: get the hold, then "load", which only narrows the advertised range.
 
 The planner may repartition a model while it is incomplete. A node follows the new plan only if it must (`_must_leave`),
@@ -44,7 +44,7 @@ from meshd.planning.layout import EMPTY, Layout
 from meshd.planning.planner import plan
 from meshd.planning.rebalance import Move, best_move, still_worth
 from meshd.planning.room import RoomDevice
-from meshd.planning.settings import ElectionSettings
+from meshd.planning.settings import DRAIN_S, ElectionSettings
 from meshd.status.coverage import counts, missing
 from meshd.vocabulary import Demand, LayerRange, ModelSpec, NodeId
 
@@ -110,6 +110,8 @@ class Elector:
         self._settled_at = now if pinned else now + settings.settle_s
         self._consider_at = self._settled_at  # The next decision is due at this time.
         self._cool_at = now  # Until this time, the node does not change its layer range just to improve speed.
+        self._drain_ends_at = now  # A peer that is stopping has left by this time.
+        self._stands_by_until = now  # Until this time, that peer's requests may fail over to this node.
         # This is true if the node gave up its previous layers to cover layers that had no replica (see `best_move`).
         self._stands_in = False
         self._task: ReplicaTask | None = None  # This is None while no change is in progress.
@@ -186,6 +188,9 @@ class Elector:
         if view.leaving & self._watch.present:
             self._cool_at = max(self._cool_at, now + self._settings.restart_s)
             self._stands_in = False
+            self._drain_ends_at = now + DRAIN_S
+        if view.has_draining_peer and now < self._drain_ends_at:
+            self._stands_by_until = now + self._settings.claim_s
         if (view.surroundings.wanted_back, view.surroundings.aside) != (self._around.wanted_back, self._around.aside):
             self.reconsider(now)
         self._around = view.surroundings
@@ -253,10 +258,16 @@ class Elector:
         return self._give_up(now, self._settings.retry_s)
 
     def dropped(self, layers: LayerRange, now: float) -> list[Effect]:
-        """Handle a range that has been unloaded."""
+        """Handle a range that has been unloaded.
+
+        Handing its sessions over takes a while. If a peer has meanwhile closed the gap that this move was for, the old
+        range is loaded again, because the new one would cost context for nothing.
+        """
         task = self._task
         if task is None or task.phase is not TaskPhase.DROPPING or layers != self.held:
             return []
+        if task.why == "gap" and self._answers():
+            task.layers, task.why, task.move, self._left = layers, "resume", None, None
         self.held = self._loaded = None
         if task.why == YIELD:
             self._resume = layers
@@ -301,6 +312,9 @@ class Elector:
         return effects
 
     def _due(self, task: ReplicaTask, now: float) -> list[Effect]:
+        if task.phase is TaskPhase.CLAIMED and self._is_needed_as_standby(task, now):
+            task.due = self._stands_by_until
+            return []
         if task.release and task.phase is not TaskPhase.ASKING:
             return self._release(task, now) if task.phase is TaskPhase.CLAIMED else self._drain(task, now)
         if task.phase is TaskPhase.CLAIMED:
@@ -308,6 +322,11 @@ class Elector:
         if task.phase is TaskPhase.WAITING and task.move is not None:
             return self._ask(task, task.move.leaves, now)
         return self._on_hold_refused(task, now)
+
+    def _is_needed_as_standby(self, task: ReplicaTask, now: float) -> bool:
+        """Return whether the task would unload the engine to which a stopping peer still replicates its requests."""
+        unloads = self.held is not None and not (self._loads_first(task) or self._in_place(task))
+        return unloads and now < self._stands_by_until and self._watch.has_spares and not self._answers()
 
     # --- Decisions ---
 

@@ -51,7 +51,8 @@ NO_OTHER_MODELS: Final = Surroundings()
 class RoomView:
     """The advertisements of all alive or suspect nodes (including this one), and their local status.
 
-    ``leaving`` holds the nodes that are draining or have left gracefully.
+    ``leaving`` holds the nodes that are draining or have left gracefully. ``has_draining_peer`` is true until the last
+    of them is gone.
     """
 
     adverts: tuple[Advert, ...]
@@ -62,6 +63,7 @@ class RoomView:
     # After announcing which layers it will load, a node waits this much longer, so that a competing claim from the most
     # distant member can arrive.
     allowance_s: float = 0.0
+    has_draining_peer: bool = False
 
 
 class ViewHistory:
@@ -102,6 +104,11 @@ class ViewHistory:
     @property
     def present(self) -> frozenset[NodeId]:
         return frozenset(self._adverts)
+
+    @property
+    def has_spares(self) -> bool:
+        """Whether any node, including this one, keeps a spare of the model."""
+        return any(advert.offer.spares for advert in (self.mine, *self._adverts.values()) if advert)
 
     @property
     def shares(self) -> bool:

@@ -190,6 +190,7 @@ class ElectionService:
         self._carry(self.elector.failed(layers, trio.current_time()))
 
     def dropped(self, layers: LayerRange) -> None:
+        self._show_room()
         self._carry(self.elector.dropped(layers, trio.current_time()))
 
     def lost(self, layers: LayerRange, reason: str) -> None:
@@ -208,6 +209,7 @@ class ElectionService:
             leaving=leaving(self._roster.directory),
             surroundings=self._surroundings(),
             allowance_s=allowance_s(max((member.far_ms for member in present), default=0.0)),
+            has_draining_peer=any(peer.is_draining and peer.is_present for peer in self._roster.directory.peers),
         )
         effects = self.elector.room(view, now)
         for member in present:

@@ -13,6 +13,8 @@ from meshd.vocabulary import Stride, slowest_s
 # The nodes are given this long to start loading unassigned layers, which allows for several rounds of deciding who
 # takes them.
 ELECTION_S: Final = 15.0
+# A node or a model that is stopped gives its running requests this long to finish.
+DRAIN_S: Final = 10.0
 
 
 def load_step_s(size_bytes: int) -> float:

@@ -18,7 +18,8 @@ from meshd.election.messages import HoldAnswer, HoldRequest
 from meshd.election.room_view import RoomView, Surroundings
 from meshd.errors import BadFrame
 from meshd.links.interface import Message
-from meshd.vocabulary import Advert, LayerRange, Loading
+from meshd.planning.settings import DRAIN_S
+from meshd.vocabulary import FIRST_SPARE_GENERATION, Advert, LayerRange, Loading, Spare
 from tests.election.electors import Play, S
 from tests.fakes.adverts import advert_with
 from tests.planning.specs import advert, hash_spec, node
@@ -177,6 +178,33 @@ def test_a_move_into_a_gap_is_withdrawn_once_a_peer_has_closed_it():
     play.now = play.elector.deadline()
     (withdrawn,) = play.elector.tick(play.now)
     assert (withdrawn.claim.layers, play.elector.held) == (None, HALF)
+
+
+def test_the_old_range_is_loaded_again_if_a_peer_closed_the_gap_during_the_hand_over():
+    play = spare()
+    ask = play.until(AskHold)
+    assert play.elector.receive(HoldAnswer(ask.request.ask_id, granted=True), ask.peer, play.now) == [Drop(HALF)]
+    play.room(*(advert(number, 200, (0, 15)) for number in (1, 2, 3)), advert(4, 200, (15, 30)))
+    assert play.elector.dropped(HALF, play.now)[-1] == Load(HALF, beside=False, why="resume")
+
+
+def test_a_standby_keeps_its_engine_while_a_stopping_peer_drains():
+    def hold_asked_at(*, is_draining):
+        spares = (Spare(OTHER, FIRST_SPARE_GENERATION),)
+        adverts = (advert(1, 200, (0, 15)), advert_with(advert(2, 200, (0, 15)), spares=spares))
+        play = Play(1, advert(1, 200), advert(2, 200, (0, 15)), advert(3, 200, (15, 30)), held=HALF)
+        began, admitted = play.now, frozenset(map(node, (1, 2)))
+        play.elector.room(RoomView(adverts, admitted, leaving=frozenset({node(3)})), play.now)
+        while play.now < began + 100:
+            view = RoomView(adverts, admitted, has_draining_peer=is_draining)
+            if any(
+                isinstance(each, AskHold) for each in play.elector.room(view, play.now) + play.elector.tick(play.now)
+            ):
+                break
+            play.now += 0.1
+        return play.now - began
+
+    assert hold_asked_at(is_draining=False) < DRAIN_S <= hold_asked_at(is_draining=True) < 2 * DRAIN_S
 
 
 def test_a_reload_waits_for_the_responses_at_risk_that_ran_when_it_was_due():

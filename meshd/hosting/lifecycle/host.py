@@ -52,11 +52,9 @@ from meshd.models.eviction.service import Evictor
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sizes.kv_budget import kv_type_of
 from meshd.models.storage.store import LocalModel, ModelStore
+from meshd.planning.settings import DRAIN_S
 from meshd.planning.spare_plan import disks_have_all, spare_nodes
 from meshd.vocabulary import NodeId, Offer, Residence, SessionId
-
-# When a model is unloaded, its running requests get this long to finish.
-DRAIN_S: Final = 10.0
 
 StreamHandler = Callable[[NodeId, Message, Stream], Awaitable[None]]
 

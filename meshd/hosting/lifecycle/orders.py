@@ -6,12 +6,12 @@ import trio
 
 from meshd.config import Config
 from meshd.errors import Conflict, ModelNotFound
-from meshd.hosting.lifecycle.host import DRAIN_S
 from meshd.hosting.lifecycle.service import HostingService
 from meshd.hosting.lifecycle.situation import Origin, OwnEntry, SlotPhase
 from meshd.hosting.model import checked_name
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import nearest_model
+from meshd.planning.settings import DRAIN_S
 from meshd.vocabulary import MAX_MODELS
 
 

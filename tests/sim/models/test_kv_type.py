@@ -5,7 +5,7 @@ import contextlib
 import pytest
 import trio
 
-from meshd.hosting.lifecycle.host import DRAIN_S
+from meshd.planning.settings import DRAIN_S
 from tests.sim.models.rooms import room_of, rows
 from tests.sim.whole.asking import administer, call
 from tests.sim.whole.models import flag, story
