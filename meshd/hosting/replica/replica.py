@@ -314,6 +314,7 @@ class Replica:
         # These are the layers and the context of the last engine before any takeover.
         self._usual: tuple[LayerRange | None, int] = (self._last and self._last.before_takeover) or (None, 0)
         self._resumed_tokens = self._usual[1]  # The node kept this context until its restart.
+        self._promised_tokens = 0  # The room held on to this context at some time during the current change of layers.
         self.kv = ModelKv(local.spec, served, local.surveyed_states)
         self._progress = LoadingLog(log)
 
@@ -453,7 +454,9 @@ class Replica:
         A restart does not end that. Fewer layers can need more, because the first and the last come with other weights.
         """
         layers, tokens = self._usual
-        kept = self.kv.kept_tokens or self._resumed_tokens or min(tokens, self._served.held_context)
+        is_changing = self.state is not ReplicaState.SERVING
+        self._promised_tokens = max(self._served.held_context, self._promised_tokens * is_changing)
+        kept = self.kv.kept_tokens or self._resumed_tokens or min(tokens, self._promised_tokens)
         if self._served.engine is not None:
             self._resumed_tokens = 0
         if kept and layers and any(self._is_heavier(each, layers) for each in self.in_memory):
