@@ -265,16 +265,26 @@ def _yielding_to_default(
     goal: Layout, before: Layout, default: PlannedModel, nodes: frozenset[NodeId]
 ) -> list[ModelPart]:
     """Return the surplus replicas on ``nodes`` that the default model may evict."""
+    # A shard that this plan has only just added is not loaded yet, so dropping it costs nothing. Loading it for a burst of
+    # requests would cut the chats that the default model is serving.
+    unloaded = _new_surplus(goal, before, default, nodes) if default.demand >= Demand.RECENT else []
+    rest, taker = goal.changed(without=unloaded), replace(default, nodes=nodes)
+    yielding = (other for other in _others(rest, default) if _should_yield(other, default))
+    loaded = (part for other in yielding for part in _dispensable(rest, other, taker, 1) if not part.pinned_by_turn)
+    return [*unloaded, *loaded]
 
-    def gives_way(other: PlannedModel, part: ModelPart) -> bool:
-        # A shard that this plan has only just added is not loaded yet, so dropping it costs nothing. Loading it for a
-        # burst of requests would cut the chats that the default model is serving.
-        would_cut_chats = part not in before.parts and default.demand >= Demand.RECENT
-        return would_cut_chats or (_should_yield(other, default) and not part.pinned_by_turn)
 
-    taker = replace(default, nodes=nodes)
-    surplus = ((other, part) for other in _others(goal, default) for part in _dispensable(goal, other, taker, 1))
-    return [part for other, part in surplus if gives_way(other, part)]
+def _new_surplus(goal: Layout, before: Layout, default: PlannedModel, nodes: frozenset[NodeId]) -> list[ModelPart]:
+    """Return the other models' shards that the plan adds on ``nodes``, although other shards have or will have their layers."""
+    surplus = []
+    for other in _others(goal, default):
+        kept = {part for part in goal.parts if part.digest == other.digest}
+        for part in sorted(kept - before.parts, key=lambda part: (part.why == "gap", part)):
+            rest = counts((each.layers for each in kept - {part}), other.num_layers)
+            if part.node in nodes and 0 not in rest[part.layers.start : part.layers.end]:
+                kept.remove(part)
+                surplus.append(part)
+    return surplus
 
 
 def _add_default_shards(goal: Layout, default: PlannedModel, settings: ElectionSettings) -> Layout:

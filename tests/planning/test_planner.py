@@ -161,6 +161,15 @@ def test_a_busy_model_gains_no_replica_that_shortens_the_context_of_a_default_in
     assert replicas(plan(room([4, 4], models, whole("a", 3), whole("b", 1)), S)) == [1, 1 + spare]
 
 
+def test_a_model_that_is_first_loaded_gets_no_second_replica_that_shortens_the_context_of_a_default_in_use():
+    devices = {node: RoomDevice(node, 5, 1.0) for node in "ab"}
+    default = model(3, Demand.BUSY, nodes="a", devices=devices)
+    default = replace(default, footprint=Footprint(replace(footprint(3).spec, context=1 << 17)))
+    models = [default, model(1, Demand.BUSY, devices=devices, position=1)]
+    goal = plan(room([4, 4], models, whole("a", 3)), S)
+    assert {part.node for part in goal.parts if part.digest == "1"} == {"b"}
+
+
 def test_nothing_leaves_for_a_model_that_cannot_fit():
     before = room([8, 8], [model(8), model(17, Demand.OVERDUE)], whole("a", 8), whole("b", 8))
     assert not can_load(before, before.models[1])
