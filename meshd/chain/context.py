@@ -242,7 +242,7 @@ class AnnouncedContext:
         """
         tokens, nodes = best_route(directory, spec)
         if self._nodes and not self._is_broken(directory):
-            self._tokens = min(self._tokens, max(tokens, self._lasting_tokens(directory)))
+            self._tokens = min(self._tokens, max(tokens, self._lasting_tokens(directory, spec)))
             self._models_beside = self._new_models(directory)
             self._capacities_mb = _capacities_mb(directory, self._nodes)
         # A node whose spare has just been woken still advertises the length that it had before.
@@ -272,7 +272,9 @@ class AnnouncedContext:
         tokens, nodes = best_route(directory, spec)
         if needed <= tokens:
             silent = sorted(directory.label(node) for node in nodes if directory.members[node].is_unresponsive)
-            return KvShortage(f"{silent[0]} does not respond", is_passing=True) if silent else None
+            # Only once gossip has given that node up does the plan show whether the others load the model on demand.
+            may_load = needed <= self._planned()
+            return KvShortage(f"{silent[0]} does not respond", is_passing=True, is_planned=may_load) if silent else None
         was_announced = needed <= self.tokens(directory, spec, now)
         absent = [each for each in map(directory.get, self._nodes) if not (each and each.is_present)]
         is_recent = now < self._short_since + RECONNECT_TIMEOUT_S
@@ -292,17 +294,26 @@ class AnnouncedContext:
     def _is_broken(self, directory: Directory) -> bool:
         return self._gone(directory) or not all(directory.members[node].advert.offer.layers for node in self._nodes)
 
-    def _lasting_tokens(self, directory: Directory) -> int:
-        """Return the most that the route of the announced length can hold again, as far as its nodes tell.
+    def _lasting_tokens(self, directory: Directory, spec: ModelSpec) -> int:
+        """Return the most that the room can hold again, as far as its nodes tell."""
+        tokens_at = partial(self._lasting_tokens_at, spec=spec)
+        if _gaps(directory, spec.digest, spec.num_layers):
+            return min(tokens_at(directory.members[node], spec.whole) for node in self._nodes)
+        return _widest(directory, spec.digest, spec.num_layers, tokens_at)[0]
 
-        An older node does not tell, but a loss of capacity lasts.
+    def _lasting_tokens_at(self, member: Member, layers: LayerRange, spec: ModelSpec) -> int:
+        """Return the most that a node can hold again, or the announced length if that is not known.
+
+        An older node does not tell. But a loss of capacity lasts, and a node that joins the route without spares has lent
+        no memory.
         """
-        known = []
-        for node, capacity_mb in _capacities_mb(directory, self._nodes).items():
-            offer = directory.members[node].advert.offer
-            if (offer.lasting_tokens or capacity_mb < self._capacities_mb[node]) and not offer.loading:
-                known.append(max(offer.lasting_tokens, offer.kv_tokens))
-        return min(known, default=self._tokens)
+        offer = member.advert.offer
+        if member.node_id in self._nodes:
+            is_lasting = member.advert.capability.capacity_mb < self._capacities_mb[member.node_id]
+        else:
+            is_lasting = not offer.spares
+        is_known = (offer.lasting_tokens or is_lasting) and not offer.loading
+        return max(offer.lasting_tokens, _tokens_at(member, layers, spec)) if is_known else self._tokens
 
     def _may_recover(self, directory: Directory, *, has_route: bool) -> bool:
         """Return whether the route that supported the announced length may have lost its memory only temporarily."""

@@ -8,6 +8,7 @@ from meshd.chain.context import AnnouncedContext, context_after_failure, context
 from meshd.directory import Directory, Member
 from meshd.models.sizes.kv_budget import kv_bytes_for, tokens_held
 from meshd.vocabulary import FIRST_SPARE_GENERATION, MB, LayerRange, NodeStatus, Offer, Spare
+from tests.fakes.adverts import advert_with
 from tests.planning.specs import advert, node, spec
 
 OTHER = Offer("other", "e", "bf16", num_layers=1, layers=LayerRange(0, 1))
@@ -65,6 +66,25 @@ def test_a_model_that_moves_in_from_a_silent_node_does_not_shorten_the_context()
 def test_the_context_is_held_only_as_far_as_it_can_return():
     borrowed = room(1000, lasting=2048), room(869, lasting=1800), room(1800, lasting=1800)
     assert lengths(room(2048, lasting=2048), *borrowed) == [2048, 2048, 1800, 1800]
+
+
+def test_the_context_is_not_held_beyond_what_a_new_route_can_hold():
+    def shards(front_end):
+        def holder(number, layers, tokens, spares=()):
+            offered = advert_with(advert(number, 1000, layers), kv_tokens=tokens, lasting_tokens=tokens, spares=spares)
+            return Member(offered, admitted=True)
+
+        front = holder(1, (0, front_end), 2048, (Spare(LayerRange(15, 30), FIRST_SPARE_GENERATION),))
+        return Directory(node(1)).replace([front, holder(2, (0, 15), 1800), holder(3, (15, 30), 2048)])
+
+    assert lengths(shards(15), shards(10)) == [2048, 1800]
+
+
+def test_a_request_waits_for_the_plan_when_the_only_holder_of_its_model_falls_silent():
+    silent = Member(replace(room(2048).me.advert, node_id=node(2)), state=NodeStatus.SUSPECT, admitted=True)
+    directory = Directory(node(1)).replace([Member(advert(1, 1000), admitted=True), silent])
+    shortages = (AnnouncedContext(lambda n=planned: n).shortage(directory, spec(), 100, 0.0) for planned in (0, 2048))
+    assert [each.is_planned for each in shortages] == [False, True]
 
 
 def test_an_older_node_that_returns_with_less_memory_shortens_the_context_at_once():
