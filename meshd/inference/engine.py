@@ -24,6 +24,7 @@ from meshd.inference.misses import Reuse
 from meshd.inference.prefix import Prefix, prompt_prefix
 from meshd.inference.schedule import Answers, Schedule
 from meshd.links.codec import Amount, Count, Finite, Packed, Position, Size, TokenId
+from meshd.models.sizes.kv_budget import PoolCost
 from meshd.models.sizes.offload import DeviceShare
 from meshd.planning.live_memory import Ceiling
 from meshd.planning.spare_memory import KvGrant
@@ -459,6 +460,7 @@ class EngineInfo:
     kv_type: str = "f16"  # The KV cache stores its values in this data type.
     threads: int = 1  # The engine uses at most this many compute threads.
     kv_tokens: int = 0  # The KV budget holds this many tokens across all sessions. 0 means unknown.
+    kv_cost: PoolCost | None = None  # This is the exact cost of KV memory. Without it, the spec's estimate applies.
     from_disk: bool = False  # If set, the weights stay on disk, and the timings include reading them.
     # If set, this engine runs from disk and must not release its memory when idle (see `Engine.stand_by`).
     needed: bool = False

@@ -142,6 +142,7 @@ class ModelKv:
             disk_spec=self._disk_spec,
             kv_bytes=self._kv_bytes,
             own=own.info.layers if own else None,
+            own_cost=own.info.kv_cost if own else None,
             sheddable_bytes=own.info.sheddable_bytes if own else 0,
             kept_tokens=self.kept_tokens,
             runtime_bytes=disk_working_bytes(self._spec),

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from meshd.models.sizes.kv_budget import kv_bytes_for, tokens_held
+from meshd.models.sizes.kv_budget import PoolCost, kv_bytes_for, tokens_held
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 # A token's activations in a forward pass take as much memory as this many hidden states (35 were measured).
@@ -63,13 +63,15 @@ class SharedKv:
 
     ``disk_spec`` gives the sizes in a spare, and ``runtime_bytes`` is what a spare takes when it wakes. The in-memory
     engine can free ``sheddable_bytes`` of its weights. It does so to hold ``kept_tokens``, even without a spare.
-    ``copies`` says whether the node stores replicated KV caches.
+    ``copies`` says whether the node stores replicated KV caches. ``own_cost`` is what a loaded engine reports. It replaces
+    the estimate from ``spec``, which averages over layers and assumes the fewest recurrent states.
     """
 
     spec: ModelSpec
     disk_spec: ModelSpec
     kv_bytes: int
     own: LayerRange | None
+    own_cost: PoolCost | None = None
     sheddable_bytes: int = 0
     kept_tokens: int = 0
     runtime_bytes: int = 0
@@ -126,7 +128,7 @@ class SharedKv:
         """Return the longest session that the node can hold while it also runs these layers from disk."""
         own_budget, *budgets = self._budgets([SpareUse(layers) for layers in ranges], len(ranges))
         held = [tokens_held(self.disk_spec, *each) for each in zip(ranges, budgets, strict=True)]
-        return min(self.spec.context, *held, tokens_held(self.spec, self.own, own_budget) if self.own else held[0])
+        return min(self._own_tokens(own_budget), *held)
 
     def _allowance(self, spares: int) -> int:
         return self.kv_bytes // (_ALLOWANCE_DIVISOR * spares) if spares and self.copies else 0
@@ -146,15 +148,13 @@ class SharedKv:
         wanted_bytes = max(self.kv_bytes, self._costs((), self.kept_tokens)[0] if self.kept_tokens else 0)
         if not serving:
             return [max(self.kv_bytes, min(wanted_bytes, most_bytes))]
-        context = min(
-            self.spec.context, tokens_held(self.spec, self.own, wanted_bytes) if self.own else self.spec.context
-        )
+        context = self._own_tokens(wanted_bytes)
         fitting = bisect_right(range(1, context + 1), most_bytes, key=lambda tokens: sum(self._costs(serving, tokens)))
         costs = self._costs(serving, max(fitting, min(context, TYPICAL_TOKENS)))
         if self.own and wanted_bytes * sum(costs) <= most_bytes * costs[0]:
             return [wanted_bytes * cost // costs[0] for cost in costs]
         budgets = [most_bytes * cost // sum(costs) for cost in costs]
-        if self.own and (tokens := tokens_held(self.spec, self.own, budgets[0])) < context:
+        if (tokens := self._own_tokens(budgets[0])) < context:
             # A spare advertises the context that survives a failure, so it must not hold more than the other engine.
             budgets[1:] = map(min, budgets[1:], self._costs(serving, tokens)[1:])
         return budgets
@@ -162,5 +162,17 @@ class SharedKv:
     def _costs(self, serving: Sequence[SpareUse], tokens: int) -> list[int]:
         """Return the memory for a session of ``tokens`` in the in-memory engine and in each of the ``serving`` spares."""
         tokens = max(1, min(tokens, self.spec.context))
-        own_bytes = kv_bytes_for(self.spec, self.own, tokens) if self.own else 0
-        return [own_bytes, *(kv_bytes_for(self.disk_spec, each.layers, tokens) + each.copied_bytes for each in serving)]
+        spares = (kv_bytes_for(self.disk_spec, each.layers, tokens) + each.copied_bytes for each in serving)
+        return [self._own_bytes(tokens), *spares]
+
+    def _own_bytes(self, tokens: int) -> int:
+        if self.own is None:
+            return 0
+        return self.own_cost.bytes_for(tokens) if self.own_cost else kv_bytes_for(self.spec, self.own, tokens)
+
+    def _own_tokens(self, kv_bytes: int) -> int:
+        """Return the context of the in-memory engine with this budget, or the model's if there is no such engine."""
+        if self.own is None:
+            return self.spec.context
+        tokens = self.own_cost.tokens_in(kv_bytes) if self.own_cost else tokens_held(self.spec, self.own, kv_bytes)
+        return min(self.spec.context, tokens)

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.models.hash_model import parse_hash_model
-from meshd.models.sizes.kv_budget import tokens_held
+from meshd.models.sizes.kv_budget import PoolCost, token_cost, tokens_held
 from meshd.planning.spare_memory import SharedKv, SpareUse
 from meshd.vocabulary import MB, LayerRange
 
@@ -62,6 +62,14 @@ def test_both_engines_hold_what_a_sleeping_spare_advertises(shared):
     advertised = min(SPEC.context, tokens_held(SPEC, OWN, shared.kv_bytes), tokens_held(SPEC, lost, asleep.kv_bytes))
     assert awake.kv_bytes == asleep.kv_bytes
     assert tokens_held(SPEC, OWN, own.kv_bytes) >= advertised == shared.tokens_with([lost])
+
+
+@given(nodes, st.integers(0, 500))
+def test_an_engine_that_needs_more_than_estimated_holds_what_the_spare_advertises(shared, states_mb):
+    cost, lost = PoolCost(token_cost(SPEC, OWN), states_mb * MB), LayerRange(12, 24)
+    own, (awake,) = replace(shared, own_cost=cost).divide([SpareUse(lost, serves=True)])
+    advertised = min(SPEC.context, cost.tokens_in(shared.kv_bytes), tokens_held(SPEC, lost, awake.kv_bytes))
+    assert cost.tokens_in(own.kv_bytes) >= advertised
 
 
 @pytest.mark.parametrize(("sheddable_mb", "share"), [(4000, 1.0), (500, 0.7), (0, 0.46)])

@@ -140,6 +140,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         layout=stage.layout,
         snapshot_bytes=sum(size for _, size in stage.sizes(stage.layers)) if stage.layout else 0,
         sheddable_bytes=stage.sheddable_bytes,
+        kv_cost=stage.memory.pool_cost,
         # A spare's passes displace its cached weights, and a GPU's have their own budget.
         workspace_bytes=0 if disk or config.gpus else stage.workspace.size_bytes,
         pairs=stage.pairs,

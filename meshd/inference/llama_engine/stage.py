@@ -386,7 +386,7 @@ class LlamaStage:
 
     @property
     def tokens_in(self) -> Callable[[int], int]:
-        return self.memory.tokens_in
+        return self.memory.pool_cost.tokens_in
 
     def rest(self) -> bool:
         self.reclaim()

@@ -542,6 +542,7 @@ def _info(
         kv_type=loaded.kv_type,
         threads=config.threads,
         kv_tokens=loaded.kv_tokens,
+        kv_cost=loaded.kv_cost,
         placement=loaded.placement or single_device_placement(config.gpu, spec, config.layers),
         from_disk=config.from_disk,
     )

@@ -2,8 +2,8 @@
 
 A token costs its keys and values in each layer. Except in the last stage, it also costs one row of the boundary log,
 which a GGUF model limits to `MAX_LOG_BYTES`. These values depend only on the spec, so every node computes the same
-ones. If layers differ, as in hybrid models, the average is used, and the loaded engine reports the exact number
-(`EngineInfo.kv_tokens`). A sliding-window layer keeps only the latest tokens.
+ones. If layers differ, as in hybrid models, the average is used, and the loaded engine reports the exact cost
+(`EngineInfo.kv_cost`). A sliding-window layer keeps only the latest tokens.
 """
 
 from __future__ import annotations
@@ -224,9 +224,22 @@ def kv_bytes_after_states(kv_bytes: int, taken_bytes: int) -> int:
     return max(kv_bytes - taken_bytes, kv_bytes // 4)
 
 
-def session_tokens(cost: TokenCost, taken_bytes: int, kv_bytes: int) -> int:
-    """Return the longest session of a GGUF model that fits in ``kv_bytes``, of which recurrent states take ``taken_bytes``."""
-    return max(0, cost.cells_in(kv_bytes_after_states(kv_bytes, taken_bytes)) - RESERVED_CELLS)
+@dataclass(frozen=True, slots=True)
+class PoolCost:
+    """The KV memory of a GGUF stage: that of each ``token``, and ``fixed_bytes`` for its recurrent states."""
+
+    token: TokenCost
+    fixed_bytes: int = 0
+
+    def tokens_in(self, kv_bytes: int) -> int:
+        """Return the longest session that fits in ``kv_bytes``."""
+        return max(0, self.token.cells_in(kv_bytes_after_states(kv_bytes, self.fixed_bytes)) - RESERVED_CELLS)
+
+    def bytes_for(self, tokens: int) -> int:
+        """Return the KV budget that holds a session of ``tokens``."""
+        cells = tokens + RESERVED_CELLS
+        cells += 0 if cells < _SMALL_POOL else -cells % _POOL_ALIGNMENT
+        return self.token.bytes_for(cells) + self.fixed_bytes
 
 
 def states_bytes(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
@@ -239,19 +252,17 @@ def tokens_held(spec: ModelSpec, layers: LayerRange, kv_bytes: int, *, bounded_l
     """Return the longest session, in tokens, that fits in ``kv_bytes``. It may exceed the model's context length."""
     if spec.dtype in GGUF:
         cost = token_cost(spec, layers, bounded_log=bounded_log)
-        return session_tokens(cost, states_bytes(spec, layers, kv_bytes), kv_bytes)
+        return PoolCost(cost, states_bytes(spec, layers, kv_bytes)).tokens_in(kv_bytes)
     tokens = max(0, kv_bytes) // token_bytes(spec, layers)
     return tokens - tokens % _BUFFER_ALIGNMENT if spec.dtype in SAFETENSORS else tokens
 
 
 def kv_bytes_for(spec: ModelSpec, layers: LayerRange, tokens: int, *, bounded_log: bool = True) -> int:
     """Return the smallest KV budget that holds ``tokens`` in ``layers``, including any recurrent states."""
-    if spec.dtype in GGUF:
-        tokens += RESERVED_CELLS
-        tokens += 0 if tokens < _SMALL_POOL else -tokens % _POOL_ALIGNMENT
-    elif spec.dtype in SAFETENSORS:
+    cost = token_cost(spec, layers, bounded_log=bounded_log)
+    if spec.dtype in SAFETENSORS:
         tokens += -tokens % _BUFFER_ALIGNMENT
-    kv_bytes = cells_bytes = token_cost(spec, layers, bounded_log=bounded_log).bytes_for(tokens)
+    kv_bytes = cells_bytes = PoolCost(cost).bytes_for(tokens) if spec.dtype in GGUF else cost.bytes_for(tokens)
     # This iterates because a larger budget allocates more recurrent states.
     while (more := cells_bytes + states_bytes(spec, layers, kv_bytes)) > kv_bytes:
         kv_bytes = more

@@ -8,9 +8,7 @@ from __future__ import annotations
 import itertools
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Protocol, cast
 
 from meshd.errors import Busy
@@ -22,7 +20,7 @@ from meshd.inference.llama_engine.kv.sequence_tables import WindowTables
 from meshd.inference.llama_engine.segment import Segments
 from meshd.inference.llama_engine.stage_plan import StagePlan
 from meshd.inference.worker.kv.block_pool import BLOCK_TOKENS
-from meshd.models.sizes.kv_budget import MAX_LOG_BYTES, RESERVED_CELLS, SlidingWindow, TokenCost, session_tokens
+from meshd.models.sizes.kv_budget import MAX_LOG_BYTES, RESERVED_CELLS, PoolCost, SlidingWindow, TokenCost
 from meshd.vocabulary import LayerRange
 
 
@@ -66,9 +64,9 @@ class KvMemory(ABC):
         return max(-(-self._bytes_of(tokens) * self.kv_bytes // longest_bytes), self.kv_bytes // self.plan.sessions)
 
     @property
-    def tokens_in(self) -> Callable[[int], int]:
-        """A function that returns the longest session for another budget, and keeps no reference to this object."""
-        return partial(session_tokens, self._full_cost, self.plan.state_bytes)
+    def pool_cost(self) -> PoolCost:
+        """The relation between a KV budget and the longest session that it holds."""
+        return PoolCost(self._full_cost, self.plan.state_bytes)
 
     @property
     def _longest(self) -> int:

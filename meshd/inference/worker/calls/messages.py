@@ -14,6 +14,7 @@ from msgspec import Meta
 from meshd.inference.breakpoints import Marks
 from meshd.inference.engine import BePartner, Borrow, Computed, SessionName
 from meshd.links.codec import MAX_POSITION, Amount, Packed, Payload, Position, Size
+from meshd.models.sizes.kv_budget import PoolCost
 from meshd.models.sizes.offload import DeviceShare, GpuLimit
 from meshd.planning.live_memory import Ceiling
 from meshd.vocabulary import LayerRange
@@ -115,6 +116,7 @@ class Loaded(Packed, frozen=True):
     bulk_rows: int = 0  # Prefill is much faster in batches of this many tokens. 0 means that there is no such gain.
     # If set, the KV can be truncated at any token, and prefill and decode give bit-identical rows.
     row_exact: bool = False
+    kv_cost: PoolCost | None = None  # This is set if the stage's KV memory may differ from the spec's estimate.
     kv_tokens: int = 0  # The worker process fills in how many tokens its KV budget holds.
     placement: tuple[DeviceShare, ...] = ()  # This is set if the stage spreads its weights over several devices.
 
