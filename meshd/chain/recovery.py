@@ -97,6 +97,10 @@ class Replicas(Protocol):
         """Record which standbys hold the replicated KV cache for ``layers``. `replace` prefers those nodes."""
         ...
 
+    def standbys(self, layers: LayerRange) -> set[NodeId]:
+        """Return the nodes that `stand_by` has recorded for any of ``layers``."""
+        ...
+
     def expected_s(self, route: Route, rows: int) -> float:
         """Return the advertised seconds for ``rows`` tokens on ``route``, including cross-site latency, or 0 if unknown."""
         ...

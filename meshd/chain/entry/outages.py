@@ -142,6 +142,11 @@ class OutageTracker:
         """Return whether to keep waiting, because nodes with the ``missing`` layers may be in a brief outage."""
         return all(self._reconnect.renew(self._replicas.members_overlapping(layers), now) for layers in missing)
 
+    def is_cut_off_from_kv(self, layers: LayerRange) -> bool:
+        """Return whether the request has a long KV cache for ``layers``, and all of its standbys are in an outage."""
+        standbys = self._replicas.standbys(layers)
+        return self._position >= WAIT_TOKENS and bool(standbys) and standbys <= self.unheard.keys()
+
     def _may_return(self, node: NodeId) -> bool:
         member = self._replicas.member(node)
         return member is not None and member.may_return and self._replicas.stamp(node) == self._outages[node].stamp

@@ -228,6 +228,9 @@ class DirectoryReplicas:
             if layers.covers(part):
                 self._standbys = [*(old for old in self._standbys if not old[1].overlaps(part)), (node, part)]
 
+    def standbys(self, layers: LayerRange) -> set[NodeId]:
+        return {node for node, part in self._standbys if part.overlaps(layers)}
+
     def awaits_copy(self, hop: Hop) -> bool:
         copied = [part for node, part in self._standbys if node == hop.node_id]
         return self.copies(hop.node_id) and bool(uncovered(copied, hop.layers))

@@ -184,7 +184,16 @@ class Rerouter:
     def around(self, route: Route, bad: frozenset[NodeId], why: LossReason, reporter: NodeId, now: float) -> Rerouted:
         """Return ``route`` with the ``bad`` nodes replaced. If that is impossible, the result lists the missing layers."""
         self._limit_reservation(bad, _REASONS[why])
-        return self._replacements.around(route, bad, _REASONS[why], reporter, now)
+        return self._unless_cut_off(route, self._replacements.around(route, bad, _REASONS[why], reporter, now), now)
+
+    def _unless_cut_off(self, route: Route, found: Rerouted, now: float) -> Rerouted:
+        """Return ``found``, or no route if this node would recompute a long chat only because it is briefly offline.
+
+        It then reaches neither a hop nor that hop's standby, and both are expected back.
+        """
+        own = (hop for hop in found.route if hop.node_id == self._self and hop not in route)
+        lacking = tuple(hop.layers for hop in own if self.hiccups.is_cut_off_from_kv(hop.layers))
+        return Rerouted((), (), lacking) if lacking and self.hiccups.expects_reconnect(lacking, now) else found
 
     def _limit_reservation(self, bad: Collection[NodeId], reason: str) -> None:
         """Keep the request's reservation within the context of the nodes that are left, which include full ones.
@@ -203,10 +212,13 @@ class Rerouter:
         Nodes that are avoided for being unresponsive are monitored, so that they can be used again when they return.
         """
         found = self._replacements.beside(route, slow, reason, now, spares=spares)
-        if found:
-            self._limit_reservation({swap.source for swap in found.swaps}, reason)
-        for swap in found.swaps if found and reason == "silent" else ():
+        if found is None:
+            return None
+        for swap in found.swaps if reason == "silent" else ():
             self.hiccups.lost(swap.source, now, is_peer_reported=False, was_silent=True)
+        if self._unless_cut_off(route, found, now).missing:
+            return None
+        self._limit_reservation({swap.source for swap in found.swaps}, reason)
         return found
 
     def restored_home_route(self, now: float) -> Rerouted | None:
@@ -261,6 +273,7 @@ class Rerouter:
         self._replacements.allow_retry_of_full()
         self._limit_reservation(stuck.bad, stuck.reason)
         found = self._replacements.around(route, stuck.bad, stuck.reason, self._self, now)
+        found = self._unless_cut_off(route, found, now)
         if not found.missing:
             return found
         may_come = self._expects(found.missing, now) or self._replacements.awaits_spares(found.missing)

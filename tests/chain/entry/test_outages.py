@@ -24,3 +24,14 @@ def test_a_request_does_not_recompute_much_to_leave_a_working_spare(on_spare, ha
     outages.heard(A, 5.0)
     home = outages.restored_home_route(outages.returned(5.0, has_route=has_route), has_route=has_route)
     assert (home and home.route) == (HOME if returns else None)
+
+
+@pytest.mark.parametrize(
+    ("position", "silent", "is_cut_off"), [(1000, (A, B), True), (1000, (A,), False), (10, (A, B), False)]
+)
+def test_a_long_request_is_cut_off_from_its_kv_cache_while_its_standby_is_silent_too(position, silent, is_cut_off):
+    outages = OutageTracker(Mock(**{"standbys.return_value": {B}}), HOME)
+    outages.record_success(HOME, (), position, with_token=True)
+    for node in silent:
+        outages.lost(node, 0.0, is_peer_reported=False, was_silent=True)
+    assert outages.is_cut_off_from_kv(MIDDLE) == is_cut_off
