@@ -140,6 +140,7 @@ class Attempt:
     began: float
     swaps: tuple[Swap, ...] = ()
     replayed: int = 0  # A replacement hop must first recompute this many tokens.
+    first_position: int = 0  # The attempt's first step began here.
     dead: bool = False
     windows: bool = False
     pipelines: bool = False

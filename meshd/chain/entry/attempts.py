@@ -61,7 +61,7 @@ class Attempts:
 
     def begin(self, route: Route, swaps: tuple[Swap, ...], now: float, *, position: int, replayed: int) -> None:
         """Start a new attempt that sends tokens from ``position`` onwards, and make it the current attempt."""
-        self.current = Attempt(self.next_number(), route, position, now, swaps, replayed)
+        self.current = Attempt(self.next_number(), route, position, now, swaps, replayed, first_position=position)
         self._by_number[self.number] = self.current
 
     def acknowledge(self, end: int) -> None:
@@ -95,12 +95,15 @@ class Attempts:
             attempt.dead = True
 
 
-def recovery_of(swap: Swap, winner: Attempt, stall_ms: float) -> Recovery:
-    """Return the recovery report for a node replacement, after ``winner`` has delivered a token through it."""
+def recovery_of(swap: Swap, winner: Attempt, stall_ms: float, misses: int) -> Recovery:
+    """Return the recovery report for a node replacement, after ``winner`` has delivered a token through it.
+
+    ``misses`` of the tokens that the replacement filled in had never been computed, and so were not recomputed.
+    """
     filled = copied = 0
     for hop, trace in zip(winner.route, winner.first_trail, strict=False):
         if hop.node_id == swap.to and hop.layers.start <= swap.layers.start < hop.layers.end:
-            filled, copied = trace.filled, trace.copied
+            filled, copied = max(0, trace.filled - misses), trace.copied
     return Recovery(
         swap.layers, swap.source, swap.to, swap.reason, stall_ms, filled, swap.exact, copied, swap.from_disk
     )

@@ -18,7 +18,7 @@ from meshd.chain.recovery import Replicas, Swap
 from meshd.chain.request import GenerationRequest, HopReport
 from meshd.chain.steps import Attempt, StepBuilder
 from meshd.inference.images import cut_before
-from meshd.vocabulary import Hop, NodeId, Route
+from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 # The generated token ids are sent to the stages at this interval. A resumed request has to recompute the tokens that
 # were generated after the last update.
@@ -42,6 +42,8 @@ class HopCaches:
         self._replicas = replicas
         self._may_reuse = request.sticky and not steps.scoring
         self._warm: frozenset[HopAddress] = frozenset()  # These hops started with ``cached`` tokens in their caches.
+        # The prefill began at this position, and each stage had yet to compute so many tokens before it.
+        self._start, self._misses = 0, dict[LayerRange, int]()
         self._has_failed_over = False
         self._transcribed: dict[NodeId, int] = {}  # This counts the token ids sent to each node.
         # A request for prompt logprobs is prefilled in chunks of a different size, which may change floating-point
@@ -106,7 +108,13 @@ class HopCaches:
         start = everywhere if steps.begun else cut_before(steps.spans, lookup.start(most_ahead))
         self.cached = min(everywhere, steps.prompt_len)
         self._warm = frozenset(lookup.places)
+        self._start, self._misses = start, lookup.misses(start)
         return start, start - everywhere
+
+    def misses(self, layers: LayerRange, attempt: Attempt) -> int:
+        """Return how many tokens ``attempt`` has to fill in at ``layers`` only because the prefix cache lacked them."""
+        is_first_chunk = attempt.first_position == self._start
+        return max((n for part, n in self._misses.items() if is_first_chunk and part.overlaps(layers)), default=0)
 
     def has_chat_on(self, hop: Hop) -> bool:
         """Return whether ``hop`` had this chat's earlier turns cached, and they are worth waiting for.

@@ -484,7 +484,10 @@ class Session:
         self._learn(winner, reply, tokens, now)
         if self._request.guided:
             self._steps.guided = {winner.route[-1]: max(0, reply.end - len(reply.guess) - self._steps.prompt_len)}
-        recoveries = [recovery_of(swap, winner, self._clock.failover_stall_ms(now)) for swap in winner.swaps]
+        stall_ms = self._clock.failover_stall_ms(now)
+        recoveries = [
+            recovery_of(swap, winner, stall_ms, self._caches.misses(swap.layers, winner)) for swap in winner.swaps
+        ]
         self.recoveries += recoveries
         self._rerouter.record_token(winner, self._window.acked, now)
         losers = self._attempts.nodes - winner.nodes - self._rerouter.hiccups.home - self._handover.nodes

@@ -83,6 +83,10 @@ class PrefixLookup:
         was_cut_short = kept == sorted(kept, reverse=True) and kept[-1] > 0 and kept[0] - kept[-1] <= most_ahead
         return max(kept[-1], kept[0] - kept[0] % BLOCK_TOKENS) if was_cut_short else self.cached_tokens
 
+    def misses(self, start: int) -> dict[LayerRange, int]:
+        """Return how many of the tokens before ``start`` each stage has reported to lack."""
+        return {layers: max(0, start - kept) for (_, layers), kept in self._kept.items() if kept is not None}
+
     @property
     def places(self) -> Iterable[HopAddress]:
         """The node and layer range of each stage that was queried."""
