@@ -14,7 +14,7 @@ from meshd.chain.request import Recovery
 from meshd.chain.transcript import Transcript
 from meshd.errors import MeshdError
 from meshd.inference.engine import Choice, Computed, Opening, Restore, Run
-from meshd.vocabulary import LayerRange, NodeId, Route, SessionId
+from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 
 
 class Send(Struct, frozen=True):
@@ -80,14 +80,25 @@ class SwapOut(Struct, frozen=True):
     session: SessionId
 
 
-class Vacate(Struct, frozen=True):
-    """An instruction to free a session's state in one engine, because another local engine now runs its layers.
+class IdleStage(Struct, eq=False):
+    """A stage that has the KV state of ``final`` tokens in an engine, but no steps. The fields are a `HopSession`'s."""
 
-    ``generation`` identifies the old engine.
+    session: SessionId
+    layers: LayerRange
+    stage: Hop
+    transcript: Transcript
+    final: int
+
+
+class Vacate(Struct, frozen=True):
+    """An instruction to free a session's state in one engine, because another engine now runs its layers.
+
+    ``generation`` identifies the old engine. The stages in ``saved`` are swapped out first.
     """
 
     session: SessionId
     generation: int
+    saved: tuple[IdleStage, ...] = ()
 
 
 class Forget(Struct, frozen=True):

@@ -254,7 +254,7 @@ class Export(Packed, frozen=True):
 
     ``layers`` is the session's layer range, and ``part`` is the subrange to export. The chunk begins at position
     ``start``, and stops at position ``end`` or when it has about ``most_bytes`` bytes. With a ``source``, it is read from
-    that session's replicated KV cache, and ``session`` only labels it.
+    that session's replicated KV cache, or from that session itself if it is ``running``. ``session`` then only labels it.
     """
 
     KIND = "export"
@@ -266,6 +266,7 @@ class Export(Packed, frozen=True):
     end: Position
     most_bytes: Size
     source: SessionName | None = None
+    running: bool = False
 
 
 class ExportSnapshot(Packed, frozen=True):
@@ -274,7 +275,7 @@ class ExportSnapshot(Packed, frozen=True):
     The chunk covers the layers of ``part`` from ``layer`` onwards, and has about ``most_bytes`` bytes. The first chunk
     comes from the latest state at or before ``position`` that includes no draft token. The session keeps running
     meanwhile, so requests for further chunks must name the position that the first reply returned. If ``layer`` is
-    beyond ``part``, only the position is returned. ``source`` is as in `Export`.
+    beyond ``part``, only the position is returned. ``source`` and ``running`` are as in `Export`.
     """
 
     KIND = "export_snapshot"
@@ -286,6 +287,7 @@ class ExportSnapshot(Packed, frozen=True):
     layer: Size
     most_bytes: Size
     source: SessionName | None = None
+    running: bool = False
 
 
 class Exported(Packed, frozen=True):
@@ -380,6 +382,16 @@ class Restore(Packed, frozen=True):
     @property
     def schedule(self) -> Schedule:
         return Schedule(self.prompt_len, self.answers)
+
+
+class Reserve(Packed, frozen=True):
+    """Asks an engine to reserve memory for ``tokens`` of a session that is failing over, before its KV cache is fetched."""
+
+    KIND = "reserve"
+
+    session: SessionName
+    layers: LayerRange
+    tokens: Position
 
 
 PairingKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -643,6 +655,10 @@ class Engine(Protocol):
 
     async def restore(self, ask: Restore) -> int:
         """Restore KV into a session. Return its new length, or 0 if the source has no more data. Raises Busy."""
+        ...
+
+    async def reserve(self, ask: Reserve) -> None:
+        """Open an empty session with the memory for its restore, unless it is open already. Raises Busy."""
         ...
 
     def end_copy(self, session: SessionId, *, keep: bool) -> None:

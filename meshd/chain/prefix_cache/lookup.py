@@ -17,7 +17,7 @@ import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 from msgspec import structs
@@ -38,7 +38,7 @@ from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.directory import Member, Roster
 from meshd.errors import Busy, MeshdError
 from meshd.eventlog import EventLog
-from meshd.inference.engine import BeginCopy, Computed, Engine, Export, Opening, Restore, StorePiece
+from meshd.inference.engine import BeginCopy, Computed, Engine, Export, Opening, Reserve, Restore, StorePiece
 from meshd.inference.misses import NO_MEMORY
 from meshd.inference.schedule import same_ids
 from meshd.links.interface import Links, Stream
@@ -63,6 +63,14 @@ _POLL_S: Final = 0.1
 
 _Send = Callable[[bytes], Awaitable[bool]]
 """A callback that takes a piece of KV state and returns whether more is wanted."""
+
+
+class _Source(NamedTuple):
+    """KV state that an engine can export up to position ``end``. ``session`` and ``running`` are as in `Export`."""
+
+    end: int = 0
+    session: SessionId | None = None
+    running: bool = False
 
 
 class StateLookup:
@@ -122,19 +130,26 @@ class StateLookup:
             found += await self._peers_parts(engine, opening, wanted, kept.have)
             if (parts := cover(found, layers)) != tried:
                 kept = await self._fetch(engine, opening, wanted, parts, kept=kept, alive=alive)
+            # The node that is being replaced may list the state, but be unable to send it. Its standby has it too.
+            responsive = cover([place for place in found if place.node not in self._slow_until], layers)
+            if self._is_failover(opening) and responsive not in (tried, parts):
+                kept = await self._fetch(engine, opening, wanted, responsive, kept=kept, alive=alive)
         return _with_breakpoint(kept, max([same, *(place.have for place in found)]))
+
+    def _is_failover(self, opening: Opening) -> bool:
+        hop = self._hops.hop(opening.session, opening.layers)
+        return hop is not None and hop.takes_over
 
     def _awaits_memory(self, engine: Engine, opening: Opening, wanted: Transcript) -> bool:
         """Return whether a failover depends on a long cached prefix, because none of these layers were replicated for it."""
-        hop = self._hops.hop(opening.session, opening.layers)
         own = self._standby.catalog.get(opening.session)
-        if hop is None or not hop.takes_over or (own is not None and own.have(opening.layers)):
+        if not self._is_failover(opening) or (own is not None and own.have(opening.layers)):
             return False
         return self._most_shared(engine, opening.session, wanted) >= thresholds.WAIT_TOKENS
 
     def _most_shared(self, engine: Engine, session: SessionId, wanted: Transcript) -> int:
         """Return the longest prefix that the prompt shares with any known session, even one whose state was evicted."""
-        holdings = (*self._running(), *self._standby.catalog.values(), *self.prompts.values())
+        holdings = (*self._running(engine), *self._standby.catalog.values(), *self.prompts.values())
         known = [one.transcript for one in holdings if one.session != session]
         known += self._disk.transcripts(engine) if self._disk else []
         return max((transcript.shared(wanted) for transcript in known), default=0)
@@ -161,15 +176,16 @@ class StateLookup:
     def _reuses(self, wanted: Transcript) -> bool:
         return wanted.answered or self._settings.keep_s > 0
 
-    def _running(self) -> list[CopyRecord]:
-        return [CopyRecord(hop.session, hop.transcript, {hop.layers: hop.final}) for hop in self._hops]
+    def _running(self, engine: Engine) -> list[CopyRecord]:
+        hops = (hop for hop in self._hops if hop.stage.generation == engine.info.generation)
+        return [CopyRecord(hop.session, hop.transcript, {hop.layers: hop.final}) for hop in hops]
 
     async def _open_here(self, engine: Engine, opening: Opening, wanted: Transcript, *, adopt: bool) -> CachedPrefix:
         ran = set(self._hops)
         kept = await _from_cache(engine, opening)
         layers = opening.layers
         arith = engine.info.arith
-        running = [one for one in self._running() if layers in one.parts]
+        running = [one for one in self._running(engine) if layers in one.parts]
         holdings = [*running, *self._standby.catalog.values()] if self._reuses(wanted) else []
         for have, found in matches(holdings, wanted, layers, arith)[:MAX_LOCAL_MATCHES]:
             same = have
@@ -312,7 +328,7 @@ class StateLookup:
         """Fetch cached KV state into a session, if that is faster than computing it.
 
         ``parts`` gives the source node for each layer range. If the fetch fails, the session keeps the state that has
-        already arrived.
+        already arrived. A failover that lacks the memory for a peer's state raises Busy, so that it waits and tries again.
         """
         layers = opening.layers
         me = self._roster.self_id
@@ -321,6 +337,8 @@ class StateLookup:
         end = min(wanted.end - 1, min((place.have for _, place in parts), default=0))
         if (end - start) * engine.info.prefill_s_per_token(layers) < thresholds.FETCH_S:
             return kept
+        if self._is_failover(opening) and any(place.node != me for _, place in parts):
+            await engine.reserve(Reserve(opening.session, layers, opening.reserve_tokens))
         foreign = next((place.node for _, place in parts if not self._is_exact(engine, place)), None)
         session = SessionId(f"{self._rng.getrandbits(128):032x}")
 
@@ -399,7 +417,7 @@ class StateLookup:
 
     def _computed_here(self, engine: Engine, wanted: Transcript) -> Counter[LayerRange]:
         """Return the longest prefix in running sessions, the prefix cache or the disk cache, for each layer range."""
-        in_memory = _most_positions((*self._running(), *self.prompts.values()), engine, wanted)
+        in_memory = _most_positions((*self._running(engine), *self.prompts.values()), engine, wanted)
         return in_memory | Counter(self._disk.places(engine, wanted) if self._disk else {})
 
     async def serve(self, engine: Engine, ask: FetchState, stream: Stream) -> None:
@@ -426,52 +444,76 @@ class StateLookup:
         """Pass this node's cached KV state to ``send`` in chunks.
 
         A replicated KV cache is read in place. Other state is read through a temporary session, which the caller must
-        drop. Only state with this node's floating-point arithmetic is sent, because the receiver assumes that.
+        drop. If there is no memory for that, a running session is read in place too. Only state with this node's
+        floating-point arithmetic is sent, because the receiver assumes that.
         """
-        source, end = await self._longest_replicated(engine, ask)
-        if end <= ask.start or end < min(ask.end, self._computed_here(engine, ask.transcript)[ask.layers]):
-            opening = self._with_partial_block_reuse(engine, ask.transcript.opening(ask.session, ask.layers, 0))
-            kept = await self._open_here(engine, opening, ask.transcript, adopt=False)
-            kept = await self._load(engine, opening, ask.transcript, kept, lambda: None)
-            if kept.foreign:
-                return
-            source, end = None, min(kept.have, ask.end)
-            if engine.info.snapshot_bytes:
-                end = await snapshot_position(engine, ask.session, ask.layers, end)
-        await _send_state(engine, structs.replace(ask, end=end), source, send, most_bytes)
+        wanted_end = max(ask.start + 1, min(ask.end, self._computed_here(engine, ask.transcript)[ask.layers]))
+        best = _Source()
+        for find in (self._longest_replicated, self._in_temporary_session, self._longest_running):
+            if best.end < wanted_end and (found := await find(engine, ask)).end > best.end:
+                best = found
+        await _send_state(engine, ask, best, send, most_bytes)
 
-    async def _longest_replicated(self, engine: Engine, ask: FetchState) -> tuple[SessionId | None, int]:
-        """Return the replicated KV cache that has the most of the requested state, and the position at which it ends."""
-        arith = engine.info.arith
-        exact = [
-            one for one in self._standby.catalog.values() if not one.foreign(arith) and self._reuses(ask.transcript)
-        ]
-        source, end = None, 0
-        for have, found in matches(exact, ask.transcript, ask.part, arith)[:MAX_LOCAL_MATCHES]:
+    async def _longest_replicated(self, engine: Engine, ask: FetchState) -> _Source:
+        """Return the replicated KV cache that has the most of the requested state."""
+        best = _Source()
+        for have, found in self._exact_matches(engine, self._standby.catalog.values(), ask, ask.part):
             most = min(have, ask.end)
-            if most > end and (held := await replicated_position(engine, found.session, ask.part, most)) > end:
-                source, end = found.session, held
-        return source, end
+            if (
+                most > best.end
+                and (held := await replicated_position(engine, found.session, ask.part, most)) > best.end
+            ):
+                best = _Source(held, found.session)
+        return best
+
+    async def _in_temporary_session(self, engine: Engine, ask: FetchState) -> _Source:
+        """Open the session ``ask.session`` with as much of the requested state as this node has the memory for."""
+        opening = self._with_partial_block_reuse(engine, ask.transcript.opening(ask.session, ask.layers, 0))
+        kept = await self._open_here(engine, opening, ask.transcript, adopt=False)
+        kept = await self._load(engine, opening, ask.transcript, kept, lambda: None)
+        return _Source(0 if kept.foreign else await _resumable(engine, ask.session, ask, kept.have))
+
+    async def _longest_running(self, engine: Engine, ask: FetchState) -> _Source:
+        """Return the running session that has the most of the requested state."""
+        running = (one for one in self._running(engine) if ask.layers in one.parts)
+        for have, found in self._exact_matches(engine, running, ask, ask.layers)[:1]:
+            return _Source(await _resumable(engine, found.session, ask, have), found.session, running=True)
+        return _Source()
+
+    def _exact_matches(
+        self, engine: Engine, holdings: Iterable[CopyRecord], ask: FetchState, layers: LayerRange
+    ) -> list[tuple[int, CopyRecord]]:
+        arith = engine.info.arith
+        exact = [one for one in holdings if not one.foreign(arith) and self._reuses(ask.transcript)]
+        return matches(exact, ask.transcript, layers, arith)[:MAX_LOCAL_MATCHES]
 
 
-async def _send_state(engine: Engine, ask: FetchState, source: SessionId | None, send: _Send, most_bytes: int) -> None:
-    """Send all the requested state of the replicated KV cache ``source``, or else of the temporary session."""
+async def _resumable(engine: Engine, session: SessionId, ask: FetchState, have: int) -> int:
+    """Return the last requested position at which a session with ``have`` matching tokens can be resumed elsewhere."""
+    end = min(have, ask.end)
+    return await snapshot_position(engine, session, ask.layers, end) if end and engine.info.snapshot_bytes else end
+
+
+async def _send_state(engine: Engine, ask: FetchState, source: _Source, send: _Send, most_bytes: int) -> None:
+    """Send the requested state, as far as ``source`` has it."""
     at, size = ask.start, _PIECE_BYTES[0]
-    while at < ask.end:
-        made = await engine.export(Export(ask.session, ask.layers, ask.part, at, ask.end, size, source))
+    while at < source.end:
+        rows = Export(ask.session, ask.layers, ask.part, at, source.end, size, source.session, source.running)
+        made = await engine.export(rows)
         if not await send(made.piece):
             return
         at, size = made.end, min(2 * size, most_bytes)
-    if engine.info.snapshot_bytes and ask.start < ask.end:
+    if engine.info.snapshot_bytes and ask.start < source.end:
         await export_snapshot(
             engine,
             ask.session,
             ask.layers,
             ask.part,
             lambda piece, _at: send(piece),
-            position=ask.end,
+            position=source.end,
             most_bytes=lambda: size,
-            source=source,
+            source=source.session,
+            running=source.running,
         )
 
 

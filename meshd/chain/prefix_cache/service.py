@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 import trio
@@ -15,7 +15,7 @@ from meshd.chain.prefix_cache.lookup import REPLY_TIMEOUT_S, StateLookup
 from meshd.chain.prefix_cache.messages import MAX_REPORTED_RANGES, FetchState, Locate, Located
 from meshd.chain.recovery import merged
 from meshd.chain.relay.hop import HopSession
-from meshd.chain.relay.hops import CachedPrefix
+from meshd.chain.relay.hops import CachedPrefix, KvHolder
 from meshd.chain.relay.relay import RoomState
 from meshd.chain.replication.catalog import CopyRecord
 from meshd.chain.replication.service import CopyService
@@ -149,11 +149,11 @@ class ReuseService:
         rest = structs.replace(ask, start=max(ask.start, found.have), foreign=foreign is not None)
         return CachedPrefix(await engine.restore(rest) or found.have, foreign or found.foreign)
 
-    def is_swappable(self, hop: HopSession) -> bool:
+    def is_swappable(self, hop: KvHolder) -> bool:
         return self._copies.is_swappable(hop)
 
-    async def swap_out(self, session: SessionId) -> None:
-        await self._copies.swap_out(session)
+    async def swap_out(self, hops: Iterable[KvHolder]) -> None:
+        await self._copies.swap_out(hops)
 
     async def open(
         self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]

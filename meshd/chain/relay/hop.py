@@ -218,6 +218,7 @@ class HopSession:
         # This is the id of the pending engine call that restores a replicated KV cache, if any.
         self._restoring: int | None = None
         self.is_restored = False  # Some of the hop's state was restored instead of computed.
+        self._is_restored_again = False  # An evicted KV cache has been looked for since the last forward pass.
         self._copied = 0  # This counts the positions restored from a replicated KV cache since the last reply.
         # The last stage keeps the current sampling constraint and the response's token ids here.
         self._guide: Guide | None = None
@@ -417,6 +418,7 @@ class HopSession:
         item = self._finished(ticket)
         if item is None:
             return []
+        self._is_restored_again = False
         if self._filling is not None:
             self._held.filled(self._filling.end)
             self._filled += self._filling.n
@@ -476,11 +478,17 @@ class HopSession:
             self.is_restored = True
         return [*self._serve_pending_needs(now), *self._start_next(now)]
 
-    def needs(self, ticket: int, have: int, now: float) -> list[Effect]:
-        """Handle a forward pass that the engine refused because its KV cache holds only ``have`` of the preceding tokens."""
+    def needs(self, ticket: int, have: int, now: float, *, may_restore: bool = False) -> list[Effect]:
+        """Handle a forward pass that the engine refused because its KV cache holds only ``have`` of the preceding tokens.
+
+        With ``may_restore``, a KV cache that was evicted as a whole is looked for on the standbys before it is recomputed.
+        That is tried only once between two forward passes, so that the hop always makes progress.
+        """
         item = self._finished(ticket)
         if item is None:
             return []
+        if may_restore and not have and not self._is_restored_again:
+            self.restorable_tokens, self._is_restored_again = self.final, True
         self._held.lost(have)
         if self._filling is not None:
             self._fills.clear()
@@ -492,11 +500,13 @@ class HopSession:
     def failed(
         self, ticket: int, why: LossReason, detail: str, now: float, *, passing: bool = False, ahead: bool = False
     ) -> list[Effect]:
-        """Report to the entry node that a forward pass has failed, so that it replaces this stage.
+        """Report to the entry node that a forward pass or a restore has failed, so that it replaces this stage.
 
         If the cause is invalid input (``ROWS``) from the previous stage, that stage is reported as failed instead.
         """
         item = self._finished(ticket)
+        if ticket == self._restoring:
+            self._restoring, item = None, next(iter(self._queue), None)
         if item is None:
             return []
         sender = self._sender(item)

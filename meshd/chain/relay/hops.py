@@ -31,7 +31,7 @@ from typing import Final
 
 from msgspec import Struct, structs
 
-from meshd.chain.effects import Begin, Compute, Forget, ReadLog, Send, SwapOut, TakeOver, Vacate
+from meshd.chain.effects import Begin, Compute, Forget, IdleStage, ReadLog, Send, SwapOut, TakeOver, Vacate
 from meshd.chain.effects import HopEffect as Effect
 from meshd.chain.messages import (
     Ask,
@@ -117,6 +117,9 @@ class CachedPrefix(Struct, frozen=True):
 Outcome = Ran | LoggedRows | Missing | RunFailed | CachedPrefix
 
 
+KvHolder = HopSession | IdleStage
+
+
 class _SwapState(Enum):
     """How far a session has been swapped out for a preemption."""
 
@@ -134,6 +137,7 @@ class _SessionHops:
         "forget_at",
         "heard_at",
         "hops",
+        "may_fit_now",
         "orphaned",
         "paused",
         "prepares_until",
@@ -153,8 +157,9 @@ class _SessionHops:
         self.prepares_until = -math.inf  # A route that is prepared for a migration gets no messages until this time.
         self.transcript = Transcript()
         self.hops: dict[LayerRange, HopSession] = {}
-        # This maps each layer range to the length of its cached prefix, until the range's first step arrives.
-        self.begun: dict[LayerRange, int] = {}
+        self.begun: dict[LayerRange, IdleStage] = {}  # A stage stays here until its first step arrives.
+        # Another session has freed memory during an engine call of this one, so a refusal may be out of date.
+        self.may_fit_now = False
 
     def hear(self, now: float) -> None:
         """Postpone the session's expiry, because a message for it has arrived."""
@@ -169,7 +174,11 @@ class _SessionHops:
 
     @property
     def has_rows(self) -> bool:
-        return any(self.begun.values()) or any(hop.have for hop in self.hops.values())
+        return any(each.final for each in self.begun.values()) or any(hop.have for hop in self.hops.values())
+
+    @property
+    def holders(self) -> list[KvHolder]:
+        return [*self.hops.values(), *self.begun.values()]
 
     def is_ahead(self, *, keeps_rows: bool = True) -> bool:
         """Return whether any hop is worth waiting for (`Lost.ahead`). A failover moves all hops of a full node together."""
@@ -220,7 +229,7 @@ class HopTable:
         # This callback returns how many positions a failover could restore from the replicated KV cache.
         self.copied: Callable[[SessionId, LayerRange], int] = lambda _session, _layers: 0
         # This callback returns whether a hop's KV cache should be swapped out before its session is preempted.
-        self.is_swappable: Callable[[HopSession], bool] = lambda _hop: False
+        self.is_swappable: Callable[[KvHolder], bool] = lambda _holder: False
         # This callback requests more KV cache memory for a session of the given length, when the session would not fit
         # even in an empty cache. It returns True if memory will be freed.
         self.reclaim: Callable[[int], bool] = lambda _tokens: False
@@ -247,6 +256,11 @@ class HopTable:
     def sessions(self) -> Container[SessionId]:
         """The sessions on this node, including those that were preempted and have no hop."""
         return self._sessions.keys()
+
+    def holders(self, session: SessionId | None = None) -> list[KvHolder]:
+        """Return the stages of one session or of all, including those that await their first step."""
+        states = (state for key, state in self._sessions.items() if session in (None, key))
+        return [holder for state in states for holder in state.holders]
 
     def hop(self, session: SessionId, layers: LayerRange) -> HopSession | None:
         """Return a session's hop for ``layers``, or None until a step has reached it."""
@@ -349,7 +363,7 @@ class HopTable:
             case LoggedRows():
                 effects = hop.log_read(job.ticket, outcome.rows, now)
             case Missing() if isinstance(job, Compute):
-                effects = hop.needs(job.ticket, outcome.have, now)
+                effects = hop.needs(job.ticket, outcome.have, now, may_restore=self.is_swappable(hop))
             case RunFailed() if isinstance(job, Compute):
                 effects = hop.failed(job.ticket, outcome.why, outcome.detail, now)
             case Missing():
@@ -465,7 +479,8 @@ class HopTable:
         kept = outcome if isinstance(outcome, CachedPrefix) else CachedPrefix(0)
         state.transcript.mark(kept.parted_at)
         if job.layers not in state.hops:
-            state.begun[job.layers] = kept.have
+            stage = Hop(self.self_id, job.layers, job.generation)
+            state.begun[job.layers] = IdleStage(job.session, job.layers, stage, state.transcript, kept.have)
         # Entry nodes know only one reason for a miss that other sessions have caused.
         lost = EvictionCause.SESSION if kept.lost == NO_MEMORY else kept.lost
         return Send(state.entry, Opened(job.session, job.attempt, job.layers, kept.have, kept.foreign, lost))
@@ -493,6 +508,8 @@ class HopTable:
         if not detail:
             why, detail = LossReason.FULL, self._too_long(step)
             passing = bool(detail) and self.reclaim(step.reserve_tokens)
+            if detail and state is not None and state.entry == step.plan.entry:
+                _stop_unused_spares(state, step, now)
             freed += self._vacate_unused_spares(now) if detail else []
         if detail:
             ahead = passing and why is LossReason.FULL and state is not None and state.is_ahead()
@@ -525,7 +542,8 @@ class HopTable:
 
     def _add_hop(self, state: _SessionHops, step: Step, source: NodeId) -> HopSession:
         hop = state.hops[step.layers] = HopSession(self.self_id, step, source, self._tickets)
-        hop.begun(state.begun.pop(step.layers, 0))
+        if opened := state.begun.pop(step.layers, None):
+            hop.begun(opened.final)
         hop.transcript = state.transcript
         # In a failover, the previous stage's step can overtake the entry node's token ids. Without those, the replicated
         # KV cache of a chat's earlier turns would not be found.
@@ -568,7 +586,8 @@ class HopTable:
             return []
         if hop.stage == stage or not (hop.stage.from_disk or stage.from_disk):
             return []
-        return [self._vacate(state, hop)]
+        self._remove(state, hop)
+        return [Vacate(hop.session, hop.stage.generation)]
 
     def _held_for(self, hop: Hop) -> HeldLayers | None:
         return self.spares.get(hop.generation) if hop.from_disk else self.held
@@ -635,7 +654,7 @@ class HopTable:
         session is swapped out first even if it seems abandoned, because a brief outage on its route looks the same.
         """
         state = self._sessions[job.session]
-        waiting = {run.session for run in self._queue}
+        waiting = {run.session for run in self._queue if run is not self._queue.trying}
         holders = [
             session
             for session, other in self._sessions.items()
@@ -653,17 +672,35 @@ class HopTable:
             effects = [*self._preempt(victim), Forget(victim, self._sessions[victim].computed())]
         elif holders and state.rank:
             return self._wait(job, hop, detail, now)
-        elif isinstance(job, TakeOver):
-            return hop.restored(job.ticket, 0, now)
+        elif state.may_fit_now:
+            effects = []
         else:
-            passing = self.reclaim(hop.reserved)
-            failed = hop.failed(job.ticket, LossReason.FULL, detail, now, passing=passing, ahead=state.is_ahead())
-            return [*self._vacate_unused_spares(now), *failed]
+            return self._too_little_alone(job, hop, detail, now)
+        state.may_fit_now = False
         self._queue.hold_place(job, state.rank)
         return [*effects, job]
 
+    def _too_little_alone(self, job: Job, hop: HopSession, detail: str, now: float) -> list[Effect]:
+        """Handle a lack of memory that no other session causes. A restore is given up only if no memory is expected."""
+        state = self._sessions[job.session]
+        passing = self.reclaim(hop.reserved) and not self._needs_merge(state, hop)
+        if isinstance(job, TakeOver) and not passing:
+            return hop.restored(job.ticket, 0, now)
+        failed = hop.failed(job.ticket, LossReason.FULL, detail, now, passing=passing, ahead=state.is_ahead())
+        return [*self._vacate_unused_spares(now), *failed]
+
+    def _needs_merge(self, state: _SessionHops, hop: HopSession) -> bool:
+        """Return whether a session's hops in one engine exceed its budget, although one hop for all of them would fit."""
+        held = self._held_for(hop.stage)
+        tokens = sum(each.reserved for each in state.hops.values() if each.stage.generation == hop.stage.generation)
+        return held is not None and hop.reserved <= held.kv_tokens < tokens
+
+    def _note_release(self) -> None:
+        for state in self._sessions.values():
+            state.may_fit_now |= state.computing
+
     def _needs_swap_out(self, state: _SessionHops) -> bool:
-        return state.swap is not _SwapState.DONE and any(map(self.is_swappable, state.hops.values()))
+        return state.swap is not _SwapState.DONE and any(map(self.is_swappable, state.holders))
 
     def _swap_out(self, session: SessionId) -> list[Effect]:
         """Start to swap a session out, unless that has begun."""
@@ -718,19 +755,25 @@ class HopTable:
     def _vacate_unused_spares(self, before: float) -> list[Effect]:
         """End the stages on spares that have been off their routes since ``before``, which returns the spares' memory.
 
-        Until then their state is kept, because an outage often repeats.
+        Until then their state is kept, because an outage often repeats. A long one is then swapped out, because the new
+        route may not have fetched it yet.
         """
         effects: list[Effect] = []
-        for state in self._sessions.values():
+        for session, state in self._sessions.items():
             in_use = {hop.stage.generation for hop in state.hops.values() if hop.unused_since > before}
-            unused = [hop for hop in state.hops.values() if hop.stage.generation not in in_use]
-            effects += [self._vacate(state, hop) for hop in unused]
+            for generation in sorted({hop.stage.generation for hop in state.hops.values()} - in_use):
+                unused = [hop for hop in state.hops.values() if hop.stage.generation == generation]
+                long = filter(self.is_swappable, unused)
+                saved = tuple(IdleStage(session, hop.layers, hop.stage, hop.transcript, hop.final) for hop in long)
+                effects.append(Vacate(session, generation, saved))
+                for hop in unused:
+                    self._remove(state, hop)
         return effects
 
-    def _vacate(self, state: _SessionHops, hop: HopSession) -> Vacate:
+    def _remove(self, state: _SessionHops, hop: HopSession) -> None:
         del state.hops[hop.layers]
         self._stop_waiting(hop.session)
-        return Vacate(hop.session, hop.stage.generation)
+        self._note_release()
 
     def _wait(self, job: Job, hop: HopSession, detail: str, now: float) -> list[Effect]:
         state = self._sessions[job.session]
@@ -773,6 +816,7 @@ class HopTable:
             self.ended.emit(hop)
         state.hops, state.begun, state.swap = {}, {}, _SwapState.NOT_STARTED
         self._stop_waiting(session)
+        self._note_release()
         return effects
 
     def _stop_waiting(self, session: SessionId) -> None:
@@ -808,6 +852,7 @@ class HopTable:
             for hop in state.hops.values():
                 self.ended.emit(hop)
             self._stop_waiting(session)
+            self._note_release()
         return effects
 
     def _answer(self, ask: Ask, state: _SessionHops | None, source: NodeId) -> Iterator[Effect]:

@@ -17,8 +17,7 @@ from msgspec import Struct
 from meshd.chain.effects import Abort, Begin, Compute, Forget, HopEffect, ReadLog, Send, SwapOut, TakeOver, Vacate
 from meshd.chain.messages import Ask, ChainMessage, ForEntry, LossReason, Phase, Progress
 from meshd.chain.prefix_cache.kv_space import KvLoad
-from meshd.chain.relay.hop import HopSession
-from meshd.chain.relay.hops import CachedPrefix, HeldLayers, HopTable, LoggedRows, Missing, Outcome, RunFailed
+from meshd.chain.relay.hops import CachedPrefix, HeldLayers, HopTable, KvHolder, LoggedRows, Missing, Outcome, RunFailed
 from meshd.chain.streams import SessionStreams
 from meshd.chain.transcript import Transcript
 from meshd.errors import BadTensor, Busy, GrammarFailed, MeshdError, NeedRows, RangeNotHeld
@@ -64,12 +63,12 @@ class StateSource(Protocol):
         """Restore a session from its replicated KV cache, and look up any missing part of the prompt as `open` does."""
         ...
 
-    def is_swappable(self, hop: HopSession) -> bool:
+    def is_swappable(self, hop: KvHolder) -> bool:
         """Return whether `swap_out` would save this hop's KV cache."""
         ...
 
-    async def swap_out(self, session: SessionId) -> None:
-        """Save a session's KV cache for a later `take_over`, as far as memory or the disk can hold it."""
+    async def swap_out(self, hops: Iterable[KvHolder]) -> None:
+        """Save these hops' KV caches for a later `take_over`, as far as memory or the disk can hold them."""
         ...
 
     async def open(
@@ -222,9 +221,10 @@ class Relay:
                 self._nursery.start_soon(self._work, effect, self._scope_for(effect.session))
             case SwapOut():
                 self._nursery.start_soon(self._swap_out, effect.session, self._scope_for(effect.session))
+            case Vacate(saved=()):
+                self._vacate(effect)
             case Vacate():
-                if (engine := self._served.engine_for(effect.generation)) is not None:
-                    engine.drop(effect.session, Computed())
+                self._nursery.start_soon(self._save_and_vacate, effect, self._scope_for(effect.session))
             case Forget():
                 self._forget(effect.session, effect.computed)
 
@@ -275,13 +275,26 @@ class Relay:
         self._forgotten(session)
 
     async def _swap_out(self, session: SessionId, scope: trio.CancelScope) -> None:
+        await self._save(session, self.hops.holders(session), scope)
+        self._carry(self.hops.swapped_out(session))
+
+    async def _save_and_vacate(self, vacate: Vacate, scope: trio.CancelScope) -> None:
+        await self._save(vacate.session, vacate.saved, scope)
+        has_returned = any(each.stage.generation == vacate.generation for each in self.hops.holders(vacate.session))
+        if not has_returned:
+            self._vacate(vacate)
+
+    async def _save(self, session: SessionId, hops: Iterable[KvHolder], scope: trio.CancelScope) -> None:
         with scope:
             try:
                 if self.states is not None:
-                    await self.states.swap_out(session)
+                    await self.states.swap_out(hops)
             finally:
                 self._take_stop(session, scope)
-        self._carry(self.hops.swapped_out(session))
+
+    def _vacate(self, vacate: Vacate) -> None:
+        if (engine := self._served.engine_for(vacate.generation)) is not None:
+            engine.drop(vacate.session, Computed())
 
     async def _work(self, job: Begin | ReadLog | TakeOver, scope: trio.CancelScope) -> None:
         """Make one engine call and report its outcome to the hop table."""

@@ -39,16 +39,33 @@ class RateLimit:
 
 
 class PeerChannel:
-    """The path of KV replication to one peer. Sessions share it, and hold `turn` while they send."""
+    """The path of KV replication to one peer. Sessions share it, and hold `turn` while they send.
+
+    ``delay_s`` is how much longer the last exchange took than its data needed on the link. It is long while the peer's
+    engine is in a long forward pass.
+    """
 
     def __init__(self, limit: RateLimit, counters: Counter[str]) -> None:
         self.turn = trio.StrictFIFOLock()
+        self.delay_s = 0.0
         self._limit = limit
         self._counters = counters
         self._next_at = 0.0
 
+    def bytes_per_s(self, stream: Stream) -> float:
+        """Return the bandwidth that replication may use on a stream to this peer."""
+        return min(self._limit.bytes_per_s, stream.background_bytes_per_s())
+
+    async def await_first_ack(self, stream: Stream) -> Ack:
+        """Return the acknowledgement of the offer that has just opened a stream."""
+        began = trio.current_time()
+        ack = await _receive_ack(stream)
+        self.delay_s = trio.current_time() - began
+        return ack
+
     async def send(self, stream: Stream, piece: bytes, finish: Callable[[bytes], Fragment]) -> Ack:
         """Send a piece, and return the acknowledgement that it is stored. ``finish`` builds its last fragment."""
+        began = trio.current_time()
         stream.deprioritise()
         size = int(min(_FRAGMENT_BYTES, self._limit.bytes_per_s * _LIMITED_FRAGMENT_S))
         rest = memoryview(piece)
@@ -60,12 +77,16 @@ class PeerChannel:
             # Without pacing, a new request would queue behind every fragment in flight.
             is_paced = math.isfinite(stream.background_bytes_per_s())
             while unacked >= (_MAX_UNACKED_FRAGMENTS if is_paced else 1):
-                await receive_ack(stream)
+                await _receive_ack(stream)
                 unacked -= 1
         await self._send_fragment(stream, finish(bytes(rest)))
         for _ in range(unacked):
-            await receive_ack(stream)
-        return await receive_ack(stream)
+            await _receive_ack(stream)
+        ack = await _receive_ack(stream)
+        bytes_per_s = self.bytes_per_s(stream)
+        # An unlimited rate says nothing about the link, but shows that the peer runs no request.
+        self.delay_s = trio.current_time() - began - len(piece) / bytes_per_s if math.isfinite(bytes_per_s) else 0.0
+        return ack
 
     async def _send_fragment(self, stream: Stream, fragment: Fragment) -> None:
         if self._next_at > trio.current_time():
@@ -77,7 +98,7 @@ class PeerChannel:
         self._counters["copy_sent_bytes"] += size
 
 
-async def receive_ack(stream: Stream) -> Ack:
+async def _receive_ack(stream: Stream) -> Ack:
     """Return a standby's next acknowledgement. Raises MeshdError or trio.TooSlowError."""
     with trio.fail_after(ACK_TIMEOUT_S):
         message = await stream.receive()

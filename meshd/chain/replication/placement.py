@@ -40,6 +40,7 @@ def standbys(
     current: Collection[NodeId],
     avoid: Collection[NodeId],
     route: Collection[NodeId] = (),
+    tokens: int = 0,
 ) -> Route:
     """Return the standbys for this node's ``layers``, in layer order.
 
@@ -47,12 +48,13 @@ def standbys(
     priority, the preferred node for each layer:
 
     1. has the same numerics;
-    2. is a ``current`` standby, because a change resends everything;
-    3. is neither suspect nor jammed;
-    4. is at this site;
-    5. is not on the session's ``route``, whose nodes are already busy;
-    6. covers the most following layers;
-    7. ranks highest for this session (rendezvous hashing), which spreads the load evenly.
+    2. has a context that holds the session's ``tokens``;
+    3. is a ``current`` standby, because a change resends everything;
+    4. is neither suspect nor jammed;
+    5. is at this site;
+    6. is not on the session's ``route``, whose nodes are already busy;
+    7. covers the most following layers;
+    8. ranks highest for this session (rendezvous hashing), which spreads the load evenly.
     """
     me = directory.me.running(layers) if directory.me else None
     arith = me.advert.offer.arith if me else ""
@@ -72,11 +74,13 @@ def standbys(
         if (part := on_disk.within(gap))
     ]
 
-    def rank(pair: tuple[Member, LayerRange]) -> tuple[bool, bool, bool, bool, bool, int, bytes]:
+    def rank(pair: tuple[Member, LayerRange]) -> tuple[bool, bool, bool, bool, bool, bool, int, bytes]:
         member, end = pair[0], min(pair[1].end, layers.end)
         lot = hashlib.sha256(f"{session}{member.node_id}".encode()).digest()
+        offer = member.advert.offer
         return (
-            member.advert.offer.arith == arith,
+            offer.arith == arith,
+            not 0 < max(offer.kv_tokens, offer.lasting_tokens) < tokens,
             member.node_id in current,
             not member.last_resort,
             not member.far_ms,

@@ -4,6 +4,7 @@ Only committed positions are sent, never draft tokens. They are identical whiche
 late or duplicate pieces are harmless. Each peer gets one piece at a time; under load, pieces become larger and less
 frequent. State that does not grow, such as recurrent state, is sent periodically (`snapshots.py`).
 
+A preempted hop's state is swapped out to this node's own replicated caches, and is sent from there while the request waits.
 A finished hop's state stays in the prefix cache. One more task keeps the most recent of these conversations fully
 replicated, including to standbys that join later.
 """
@@ -22,8 +23,9 @@ import trio
 from msgspec import structs
 
 from meshd.chain.relay.hop import HopSession
-from meshd.chain.relay.hops import HopTable
-from meshd.chain.replication.channel import PREFILL_PIECE_BYTES, PeerChannel, RateLimit, receive_ack
+from meshd.chain.relay.hops import HopTable, KvHolder
+from meshd.chain.replication.catalog import Catalog
+from meshd.chain.replication.channel import PREFILL_PIECE_BYTES, PeerChannel, RateLimit
 from meshd.chain.replication.messages import CopyOffer, Fragment
 from meshd.chain.replication.placement import standbys
 from meshd.chain.replication.settings import CopySettings
@@ -47,7 +49,7 @@ from meshd.memory_ledger import is_low_on_memory
 from meshd.models.sizes.experts import has_experts
 from meshd.status.coverage import format_ranges, missing
 from meshd.ticks import Rounds
-from meshd.vocabulary import MB, Hop, NodeId
+from meshd.vocabulary import MB, Hop, NodeId, SessionId
 
 # The retry delay for a failed standby starts at the first value and doubles up to the second.
 RETRY_BACKOFF_S: Final = (1.0, 30.0)
@@ -125,7 +127,7 @@ class _ReplicatedHop:
     failed: dict[NodeId, tuple[float, float]] = field(default_factory=dict)
     last_failure: str = ""  # This names the standby that has failed last, and the cause.
     preferred: frozenset[NodeId] = frozenset()  # These nodes were the conversation's most recent standbys.
-    # The standbys are selected again only if the member list or the excluded nodes differ from this saved value.
+    # The standbys are selected again only if the members, the excluded nodes or the length differ from this value.
     placed: object = None
     counted: int = 0  # The positions before this one have been added to `new_rows`.
     new_rows: int = 0
@@ -136,6 +138,7 @@ class _ReplicatedHop:
     step_rows: int = 0  # The latest step had this many tokens, and took `step_s` to compute.
     step_s: float = 0.0
     hurried: bool = False
+    source: SessionId | None = None  # `Export.source` has this value while the hop is swapped out.
     spacing: SnapshotSpacing = field(default_factory=SnapshotSpacing)
     due: trio.Event = field(default_factory=trio.Event)
 
@@ -186,7 +189,10 @@ class _CachedHop:
 
 
 class CopySender:
-    """Replicates the KV state of this node's hops to their standbys. Call `stepped` for every step of this node's engine."""
+    """Replicates the KV state of this node's hops to their standbys. Call `stepped` for every step of this node's engine.
+
+    ``stored`` lists this node's replicated KV caches, which include those of its swapped-out sessions.
+    """
 
     def __init__(
         self,
@@ -195,11 +201,13 @@ class CopySender:
         *,
         served: ServedModel,
         hops: HopTable,
+        stored: Catalog,
         settings: CopySettings,
         counters: Counter[str],
     ) -> None:
         self.limit = RateLimit(settings.mbit)
         self._roster, self._links, self._served, self._hops = roster, links, served, hops
+        self._stored = stored
         self._settings = settings
         self._replicated: dict[HopSession, _ReplicatedHop] = {}
         self._cached: deque[_CachedHop] = deque(maxlen=_MAX_ENDED_HOPS)  # The oldest entry comes first.
@@ -214,8 +222,21 @@ class CopySender:
 
     @property
     def behind(self) -> int:
-        """The replication lag, in token positions, summed over all running sessions."""
-        return sum(self._behind(one) for one in self._replicated.values() if one.feeds and self._runs(one.hop))
+        """The replication lag, in token positions, summed over all running and swapped-out sessions."""
+        fed = (one for one in self._replicated.values() if one.feeds)
+        return sum(self._behind(one) for one in fed if self._runs(one.hop) or self._is_swapped_out(one.hop))
+
+    @property
+    def unsent_prefixes(self) -> int:
+        """The cached tokens that sessions rely on before their first step, and that no standby is known to have."""
+        return sum(self._unsent_prefix(each) for each in self._hops.holders() if each not in self._replicated)
+
+    def _unsent_prefix(self, holder: KvHolder) -> int:
+        turns = [each for each in self._cached if each.is_continued_by(holder.transcript)]
+        preferred = turns[-1].replicated.preferred if turns else ()
+        chosen = standbys(self._roster.directory, holder.session, holder.layers, current=preferred, avoid=())
+        sent = (each.end for each in turns if all(each.tries_left.get(self._with_epoch(hop)) == 0 for hop in chosen))
+        return max(0, holder.final - max(sent, default=0)) if chosen else 0
 
     def why_unprotected(self, hop: HopSession) -> str:
         """Return why a failure of this node would cost a running hop its KV cache, or "" if it would not."""
@@ -346,6 +367,15 @@ class CopySender:
     def _runs(self, hop: HopSession) -> bool:
         return self._hops.hop(hop.session, hop.layers) is hop
 
+    def _is_swapped_out(self, hop: HopSession) -> bool:
+        """Return whether an ended hop's session waits on this node to be restored from its swapped-out KV cache."""
+        record = self._stored.get(hop.session)
+        if record is None or not record.have(hop.layers) or hop.session not in self._hops.sessions:
+            return False
+        return not any(
+            each.session == hop.session and each.layers.overlaps(hop.layers) and each.have for each in self._hops
+        )
+
     async def _replicate(self, one: _ReplicatedHop) -> None:
         try:
             while True:
@@ -354,8 +384,11 @@ class CopySender:
                     await one.due.wait()
                     await trio.sleep(_POST_STEP_DELAY_S)
                 if not self._runs(one.hop):
-                    self._note_cached(one)
-                    return
+                    if not self._is_swapped_out(one.hop):
+                        one.source = None
+                        self._note_cached(one)
+                        return
+                    one.source, one.unread_rows, one.hurried = one.hop.session, 0, True
                 self._place(one)
                 is_advancing = one.counted > counted
                 if is_advancing and not one.due.is_set() and self._awaits_full_piece(one):
@@ -384,10 +417,13 @@ class CopySender:
         yielding = {node for node, member in directory.members.items() if member.health.yielding}
         if directory.self_id not in yielding:
             avoid |= yielding
-        if one.placed != (directory.version, avoid):
-            one.placed = directory.version, avoid
+        tokens = max(hop.reserved, hop.transcript.prompt_len)
+        if one.placed != (directory.version, avoid, tokens):
+            one.placed = directory.version, avoid, tokens
             current = {standby.node_id for standby in one.feeds} or one.preferred
-            chosen = standbys(directory, hop.session, hop.layers, current=current, avoid=avoid, route=hop.neighbours)
+            chosen = standbys(
+                directory, hop.session, hop.layers, current=current, avoid=avoid, route=hop.neighbours, tokens=tokens
+            )
             for standby in [standby for standby in one.feeds if standby not in chosen]:
                 _close(one, standby)
             one.feeds = {standby: one.feeds.get(standby) or _StandbyStream() for standby in chosen}
@@ -585,9 +621,16 @@ class CopySender:
 
         async with channel.turn:
             if not one.unread_rows or engine.info.from_disk:
-                size = partial(_piece_bytes, feed, self.limit, SNAPSHOT_PIECE_BYTES)
+                size = partial(_piece_bytes, feed, channel, SNAPSHOT_PIECE_BYTES)
                 return await export_snapshot(
-                    engine, hop.session, hop.layers, standby.layers, put, position=position, most_bytes=size
+                    engine,
+                    hop.session,
+                    hop.layers,
+                    standby.layers,
+                    put,
+                    position=position,
+                    most_bytes=size,
+                    source=one.source,
                 )
             source = hop.session, hop.layers, standby.layers
             ask = ExportSnapshot(*source, position, standby.layers.start, SNAPSHOT_PIECE_BYTES)
@@ -637,33 +680,23 @@ class CopySender:
     async def _advance(self, engine: Engine, one: _ReplicatedHop, standby: Hop, feed: _StandbyStream, end: int) -> None:
         """Open the stream to a standby or, if it is open, send the next piece of KV state."""
         hop = one.hop
+        channel = self._channels[standby.node_id]
         if feed.stream is None:
             link = await self._links.get(standby.node_id)
             feed.transcript_sent = hop.transcript.end
             feed.stream = await link.open(
                 CopyOffer(hop.session, standby.layers, self._transcript(hop, standby)).message(), bulk=True
             )
-            ack = await receive_ack(feed.stream)
+            ack = await channel.await_first_ack(feed.stream)
             feed.have = ack.have
             feed.lacking = ack.lacking
             feed.is_low_on_memory = ack.is_low_on_memory
             return
-        channel = self._channels[standby.node_id]
         async with channel.turn:
-            size = _piece_bytes(feed, self.limit, PIECE_BYTES[1])
-            # An engine that runs from disk also exports during its steps, so it needs no larger chunks to keep up.
-            if one.unread_rows and not engine.info.from_disk:
-                most = feed.prefill_piece_bytes
-                # A chunk in transit is in memory several times, and nodes with spares are short of memory.
-                if standby.from_disk:
-                    most = min(most, one.step_rows * feed.row_bytes + PIECE_BYTES[1])
-                size = _piece_bytes(feed, self.limit, most, _PREFILL_PIECE_STEPS * one.step_s)
-            # Keep the exported chunks small, except in three cases. During prefill, the engine exports only once per
-            # prompt chunk. A snapshot, or a migration from disk to memory, cannot proceed until all tokens are
-            # replicated. A standby that runs from disk has a fixed cost for every chunk that it receives.
-            if not (one.unread_rows or engine.info.snapshot_bytes or engine.info.from_disk or standby.from_disk):
-                size = min(size, max(_SMALL_PIECE_BYTES, (end - feed.have) * feed.row_bytes // _BACKLOG_PIECES))
-            made = await engine.export(Export(hop.session, hop.layers, standby.layers, feed.have, end, size))
+            size = _next_piece_bytes(engine, one, standby, channel, end)
+            made = await engine.export(
+                Export(hop.session, hop.layers, standby.layers, feed.have, end, size, one.source)
+            )
             await self._send_rows(one, standby, feed, made)
 
     async def _send_rows(self, one: _ReplicatedHop, standby: Hop, feed: _StandbyStream, made: Exported) -> None:
@@ -706,9 +739,29 @@ class CopySender:
         return structs.replace(hop.transcript, foreign=self._roster.self_id)
 
 
-def _piece_bytes(feed: _StandbyStream, limit: RateLimit, most: int, transfer_s: float = 0.0) -> int:
+def _next_piece_bytes(engine: Engine, one: _ReplicatedHop, standby: Hop, channel: PeerChannel, end: int) -> int:
+    """Return the size of the next chunk for a standby that is to have the positions before ``end``."""
+    feed = one.feeds[standby]
+    # An engine handles one chunk between two forward passes, so the chunks must be large while the passes on either side
+    # are long. An engine that runs from disk also exports during its passes.
+    own_pass_s = one.step_s if one.unread_rows and not engine.info.from_disk else 0.0
+    if own_pass_s or channel.delay_s > _PIECE_TRANSFER_S:
+        most = feed.prefill_piece_bytes
+        # A chunk in transit is in memory several times, and nodes with spares are short of memory.
+        if standby.from_disk:
+            most = min(most, one.step_rows * feed.row_bytes + PIECE_BYTES[1])
+        return _piece_bytes(feed, channel, most, max(_PREFILL_PIECE_STEPS * own_pass_s, channel.delay_s))
+    size = _piece_bytes(feed, channel, PIECE_BYTES[1])
+    # A snapshot, or a migration from disk to memory, cannot proceed until all tokens are replicated. A standby that runs
+    # from disk has a fixed cost for every chunk that it receives.
+    if one.unread_rows or engine.info.snapshot_bytes or engine.info.from_disk or standby.from_disk:
+        return size
+    return min(size, max(_SMALL_PIECE_BYTES, (end - feed.have) * feed.row_bytes // _BACKLOG_PIECES))
+
+
+def _piece_bytes(feed: _StandbyStream, channel: PeerChannel, most: int, transfer_s: float = 0.0) -> int:
     """Return the size of a chunk that takes ``transfer_s`` to transmit, or `_PIECE_TRANSFER_S` if that is longer."""
-    bytes_per_s = min(limit.bytes_per_s, feed.stream.background_bytes_per_s()) if feed.stream else 0.0
+    bytes_per_s = channel.bytes_per_s(feed.stream) if feed.stream else 0.0
     return int(min(most, max(PIECE_BYTES[0], bytes_per_s * max(transfer_s, _PIECE_TRANSFER_S))))
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from typing import Final
 
 import trio
@@ -12,6 +12,7 @@ import trio
 from meshd.background_policy import Activity
 from meshd.chain.context import context_after_failure
 from meshd.chain.relay.hop import HopSession
+from meshd.chain.relay.hops import KvHolder
 from meshd.chain.replication.catalog import CopyRecord
 from meshd.chain.replication.messages import CopyOffer
 from meshd.chain.replication.placement import compatible
@@ -60,13 +61,19 @@ class CopyService:
         self._served = served
         self._hops = chain.hops
         self.settings = settings
+        self.standby = Standby(settings, self.counters, reclaim)
         self.sender = CopySender(
-            roster, links, served=served, hops=chain.hops, settings=settings, counters=self.counters
+            roster,
+            links,
+            served=served,
+            hops=chain.hops,
+            stored=self.standby.catalog,
+            settings=settings,
+            counters=self.counters,
         )
         self._spare_stepped = trio.Event()
         self._migrations: dict[Stream, CopyOffer] = {}  # These sessions are moving here from a peer's spare.
         self._uncopied: set[SessionId] = set()  # A failed copy between two engines was reported for these sessions.
-        self.standby = Standby(settings, self.counters, reclaim)
         self._has_had_peers = bool(roster.directory.peers)
         roster.changed.subscribe(self._note_peers)
         if served.copies:
@@ -77,7 +84,7 @@ class CopyService:
     @property
     def behind(self) -> int:
         """The replication lag in token positions, reported as ``copies_behind`` in ``/status``."""
-        return self.sender.behind
+        return self.sender.behind + self.sender.unsent_prefixes
 
     @property
     def warnings(self) -> list[str]:
@@ -177,19 +184,19 @@ class CopyService:
 
     # --- preemption ---------------------------------------------------------------------------------------------------
 
-    def is_swappable(self, hop: HopSession) -> bool:
+    def is_swappable(self, hop: KvHolder) -> bool:
         """Return whether a hop's KV cache can be swapped out, and is too long to be simply recomputed."""
         engine = self._served.engine_for(hop.stage.generation)
         return engine is not None and bool(self._served.layout_of(engine)) and hop.final > PROTECTED_LAG_TOKENS
 
-    async def swap_out(self, session: SessionId) -> None:
-        """Replicate a session's KV cache to the engines that run it. There it spills to disk, since memory is short."""
-        for hop in [hop for hop in self._hops if hop.session == session and self.is_swappable(hop)]:
+    async def swap_out(self, hops: Iterable[KvHolder]) -> None:
+        """Replicate long hops' KV caches to the engines that run them. There they spill to disk, since memory is short."""
+        for hop in filter(self.is_swappable, hops):
             if (engine := self._served.engine_for(hop.stage.generation)) is not None:
                 try:
                     await self._copy_part(engine, engine, hop, hop.layers)
                 except MeshdError as error:
-                    self._log.emit("swap_failed", level="warning", session=session, reason=error.message)
+                    self._log.emit("swap_failed", level="warning", session=hop.session, reason=error.message)
 
     # --- planned changes ------------------------------------------------------------------------------------------------
 
@@ -208,7 +215,7 @@ class CopyService:
             while True:
                 self.sender.replicate_now()
                 await trio.sleep(0.02)
-                if self.behind <= _HANDOVER_LAG_TOKENS * len(self._hops):
+                if self.sender.behind <= _HANDOVER_LAG_TOKENS * len(self._hops):
                     break
             await self._copy_across([old, *self._served.spares.values()], new)
 
@@ -257,7 +264,7 @@ class CopyService:
             self._log.emit("copy_failed", level="warning", session=hop.session, reason=error.message)
         self._uncopied = (self._uncopied | {hop.session}) & running
 
-    async def _copy_part(self, old: Engine, new: Engine, hop: HopSession, part: LayerRange) -> None:
+    async def _copy_part(self, old: Engine, new: Engine, hop: KvHolder, part: LayerRange) -> None:
         offer, final = CopyOffer(hop.session, part, hop.transcript), hop.final
         async with self.standby.writing(new, self._roster.self_id, old.info.arith, offer) as holding:
             if old.info.snapshot_bytes:

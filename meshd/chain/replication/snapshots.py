@@ -123,15 +123,18 @@ async def export_snapshot(
     position: int = MAX_POSITION,
     most_bytes: Callable[[], int] = lambda: SNAPSHOT_PIECE_BYTES,
     source: SessionId | None = None,
+    running: bool = False,
 ) -> int:
     """Export the latest snapshot of recurrent state at or before ``position``, and return its token position.
 
-    ``put`` is called with each chunk of the snapshot and that position. ``source`` is as in `Export`. Raises NeedRows
-    if the engine no longer has the state.
+    ``put`` is called with each chunk of the snapshot and that position. ``source`` and ``running`` are as in `Export`.
+    Raises NeedRows if the engine no longer has the state.
     """
     layer = part.start
     while layer < part.end:
-        made = await engine.export(ExportSnapshot(session, layers, part, position, layer, most_bytes(), source))
+        made = await engine.export(
+            ExportSnapshot(session, layers, part, position, layer, most_bytes(), source, running)
+        )
         if layer > part.start and made.end != position:
             raise NeedRows(made.end)
         position, layer = made.end, made.next_layer

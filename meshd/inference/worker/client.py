@@ -39,6 +39,7 @@ from meshd.inference.engine import (
     Opening,
     PartnerPort,
     Ran,
+    Reserve,
     Restore,
     Run,
     Settle,
@@ -269,6 +270,9 @@ class WorkerClient(ABC):
 
     async def restore(self, ask: Restore) -> int:
         return await self._positions(ask)
+
+    async def reserve(self, ask: Reserve) -> None:
+        await self._call(ask.message())
 
     async def _positions(self, request: Packed) -> int:
         return messages.Positions.read_untrusted(await self._call(request.message())).have

@@ -1,12 +1,13 @@
-"""A full node tells the entry node whether it is worth waiting for (`Lost.ahead`)."""
+"""A full node keeps a long chat's KV cache, and tells the entry node whether it is worth waiting for (`Lost.ahead`)."""
 
 import pytest
 from msgspec import structs
 
 from meshd.chain.effects import SwapOut, TakeOver
-from meshd.chain.messages import LossReason, Lost
+from meshd.chain.messages import End, LossReason, Lost, Need, Open
 from meshd.chain.prefix_cache.thresholds import WAIT_TOKENS
-from meshd.chain.relay.hops import HeldLayers, RunFailed
+from meshd.chain.relay.hops import CachedPrefix, HeldLayers, Missing, RunFailed
+from meshd.chain.steps import pack_ids
 from meshd.inference.engine import Ran
 from meshd.vocabulary import FIRST_SPARE_GENERATION, Hop, LayerRange, SessionId
 from tests.chain.relay.hop_table import compute, hops, sent
@@ -67,3 +68,54 @@ def test_a_chat_that_is_preempted_before_its_restore_still_has_its_state_there()
     assert isinstance(restore, TakeOver)
     table.copied = lambda _session, _layers: 0
     assert reports(table.settle(compute(table.receive(OLDER, A, 0.0)), FULL, 0.0)) == {(True, True)}
+
+
+def test_a_refusal_is_retried_if_another_session_has_ended_meanwhile():
+    table = hops()
+    table.settle(compute(table.receive(OLDER, A, 0.0)), Ran(), 0.0)
+    job = compute(table.receive(LONG, A, 0.0))
+    table.receive(End(OLDER.session, OLDER.attempt), ENTRY, 0.0)
+    assert table.settle(job, FULL, 0.0) == [job]
+    assert reports(table.settle(job, FULL, 0.0)) == {(False, False)}
+
+
+@pytest.mark.parametrize("is_memory_expected", [True, False])
+def test_a_restore_without_memory_is_given_up_only_if_none_is_expected(is_memory_expected):
+    table = hops()
+    table.copied = lambda _session, _layers: LONG.n
+    table.reclaim = lambda _tokens: is_memory_expected
+    (restore,) = table.receive(changed(LONG, start=LONG.n, n=1), A, 0.0)
+    ((_, message),) = sent(table.settle(restore, FULL, 0.0))
+    assert type(message) is (Lost if is_memory_expected else Need)
+
+
+def test_a_cached_prefix_is_swapped_out_even_before_its_first_step():
+    table = hops()
+    table.is_swappable = lambda holder: holder.final > 0
+    lookup = Open(SESSION, 1, STEP.plan.route[0], "d", "", LONG.reserve_tokens, pack_ids([1] * LONG.n), rank=9)
+    (begin,) = table.receive(lookup, ENTRY, 0.0)
+    table.settle(begin, CachedPrefix(WAIT_TOKENS), 0.0)
+    assert table.settle(compute(table.receive(OLDER, A, 0.0)), FULL, 0.0) == [SwapOut(SESSION)]
+    assert [(each.layers, each.final) for each in table.holders(SESSION)] == [(MIDDLE, WAIT_TOKENS)]
+
+
+def test_a_chat_that_has_left_the_spare_gets_its_memory_and_keeps_its_state():
+    table = survivor(is_spare_replicated=False)
+    table.is_swappable = lambda _holder: True
+    table.held = structs.replace(table.held, layers=MIDDLE, kv_tokens=LONG.reserve_tokens)
+    returned = changed(LONG, attempt=2, start=LONG.n, n=1, reserve_tokens=LONG.reserve_tokens + 1)
+    vacate, _ = table.receive(returned, A, 0.0)
+    assert vacate.generation == FIRST_SPARE_GENERATION
+    assert [(each.layers, each.final) for each in vacate.saved] == [(FRONT, LONG.n)]
+
+
+def test_an_evicted_chat_is_looked_for_on_its_standbys_once():
+    table = hops()
+    table.is_swappable = lambda _holder: True
+    table.settle(compute(table.receive(LONG, A, 0.0)), Ran(), 0.0)
+    job = compute(table.receive(changed(LONG, seq=2, start=LONG.n, n=1), A, 0.0))
+    (restore,) = table.settle(job, Missing(0), 0.0)
+    assert isinstance(restore, TakeOver)
+    job = compute(table.settle(restore, CachedPrefix(LONG.n), 0.0))
+    ((_, need),) = sent(table.settle(job, Missing(0), 0.0))
+    assert (need.have, need.upto) == (0, LONG.n)

@@ -52,8 +52,8 @@ def test_a_transcript_is_a_prefix_whatever_is_lost_or_repeated(parts):
     assert transcript.ids == pack_ids(range(transcript.end))
 
 
-def member(number, *, admitted=True, layout="l", arith="a"):
-    offer = Offer(digest="d", layers=LAYERS, layout=layout, arith=arith)
+def member(number, *, admitted=True, layout="l", arith="a", kv_tokens=0):
+    offer = Offer(digest="d", layers=LAYERS, layout=layout, arith=arith, kv_tokens=kv_tokens)
     return Member(Advert(node_id(number), "n", 1, 0, (), offers=(offer,)), admitted=admitted)
 
 
@@ -68,6 +68,13 @@ def test_copies_spread_evenly_over_the_fit_replicas_and_stay():
 
     assert spread(()) == {node_id(number): pytest.approx(250, abs=50) for number in range(1, 5)}
     assert spread({node_id(2)}) == {node_id(2): 1000}
+
+
+@pytest.mark.parametrize(("tokens", "standby"), [(1000, 1), (1001, 2)])
+def test_a_chat_leaves_a_standby_that_is_too_small_to_resume_it(tokens, standby):
+    room = Directory(node_id(0)).replace([member(0), member(1, kv_tokens=1000), member(2, kv_tokens=2000)])
+    (chosen,) = standbys(room, "s", LAYERS, current={node_id(1)}, avoid=(), tokens=tokens)
+    assert chosen.node_id == node_id(standby)
 
 
 @given(st.integers(0, 70), st.binary(max_size=6), st.integers(0, 3))

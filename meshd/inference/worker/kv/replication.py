@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final, cast
 
 from meshd.errors import NeedRows
-from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, MarkCopy, Restore, StorePiece
+from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, MarkCopy, Reserve, Restore, StorePiece
 from meshd.inference.worker.calls.messages import EndCopy, LackingMarks, Positions, WorkerConfig
 from meshd.inference.worker.copying_stage import CopyingStage, RecurrentStage, StateRows
 from meshd.inference.worker.kv.block_table import BlockStore
@@ -24,7 +24,7 @@ from meshd.links.interface import Message
 
 # These are the message types of the KV replication calls.
 KINDS: Final = frozenset(
-    shape.KIND for shape in (Export, ExportSnapshot, BeginCopy, MarkCopy, StorePiece, Restore, EndCopy)
+    shape.KIND for shape in (Export, ExportSnapshot, BeginCopy, MarkCopy, StorePiece, Reserve, Restore, EndCopy)
 )
 # A chunk waits this long for a disk that is behind. A longer wait would be a noticeable pause in running responses.
 _DISK_WAIT_S: Final = 0.1
@@ -96,6 +96,9 @@ class WorkerReplication:
                 reply = LackingMarks(self.store.mark(MarkCopy.read_untrusted(message)))
             case StorePiece.KIND:
                 reply = Positions(self.store.store_untrusted(StorePiece.read_untrusted(message)))
+            case Reserve.KIND:
+                self._reserve(Reserve.read_untrusted(message), now)
+                return None
             case Restore.KIND:
                 reply = Positions(self._restore(Restore.read_untrusted(message), now))
             case _:
@@ -105,9 +108,9 @@ class WorkerReplication:
         return reply.message()
 
     def _export(self, ask: Export) -> Exported:
-        if ask.source:
+        if ask.source and not ask.running:
             return self.store.export(ask)
-        found = self._sessions.get(ask.session, ask.layers)
+        found = self._sessions.get(ask.source or ask.session, ask.layers)
         if found is None:
             raise NeedRows(0)
         return self.store.pieces.export(
@@ -120,9 +123,9 @@ class WorkerReplication:
         The snapshot stays in memory until the layer range that starts at the session's first layer has been exported,
         because callers request that range last.
         """
-        if ask.source:
+        if ask.source and not ask.running:
             return self.store.export(ask)
-        found = self._sessions.get(ask.session, ask.layers)
+        found = self._sessions.get(ask.source or ask.session, ask.layers)
         if not (self._stage.checkpoints and found and found.state.have and ask.layers.covers(ask.part)):
             raise NeedRows(0)
         stage, position = cast(RecurrentStage, self._stage), ask.position
@@ -136,12 +139,18 @@ class WorkerReplication:
             # Keep the previous snapshot too, because session migration and KV replication may each be exporting one.
             found.snapshots = dict(list(found.snapshots.items())[-1:])
             found.snapshots[position] = stage.snapshots(found.state, position)
-            self._sessions.touch(ask.session, ask.layers, now)
+            self._sessions.touch(ask.source or ask.session, ask.layers, now)
         layers = found.snapshots[position]
         made = self.store.pieces.export_snapshot(ask, position, lambda layer: layers[layer - ask.layers.start])
         if made.next_layer == ask.part.end and ask.part.start == ask.layers.start:
             found.snapshots = {at: held for at, held in found.snapshots.items() if at > position}
         return made
+
+    def _reserve(self, ask: Reserve, now: float) -> None:
+        if self._sessions.get(ask.session, ask.layers) is None:
+            self._sessions.open(
+                ask.session, ask.layers, start=0, n=0, reserve_tokens=ask.tokens, now=now, failover=True
+            )
 
     def _restore(self, ask: Restore, now: float) -> int:
         """Restore as much of a session as can be read, and return its length, or 0."""
