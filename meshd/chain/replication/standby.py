@@ -13,7 +13,7 @@ import trio
 from meshd.chain.replication.catalog import Catalog, CopyRecord, matches
 from meshd.chain.replication.messages import Ack, CopyOffer, Fragment
 from meshd.chain.replication.settings import CopySettings
-from meshd.chain.steps import WINDOW_ROWS
+from meshd.chain.steps import RESERVE_TOKENS, WINDOW_ROWS
 from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.errors import BadTensor, Busy
 from meshd.inference.breakpoints import Marks
@@ -43,6 +43,11 @@ class Standby:
         self._buffers: dict[Stream, bytearray | bytes] = {}
         # This counts the open replication streams for each pair of session and engine instance.
         self._writers: Counter[tuple[SessionId, int]] = Counter()
+
+    def longer_than(self, tokens: int) -> set[SessionId]:
+        """Return the sessions that are being replicated here, and whose failover would reserve more than ``tokens``."""
+        running = (one for one in self.catalog.values() if one.writers)
+        return {one.session for one in running if one.transcript.end + RESERVE_TOKENS > tokens}
 
     async def serve(self, engine: Engine, peer: NodeId, arith: str, offer: CopyOffer, stream: Stream) -> None:
         """Store the KV cache chunks that arrive on a stream until it ends. An incomplete last chunk is dropped."""

@@ -159,7 +159,7 @@ class ModelHost:
             memory=memory,
             processor=processor,
             busy=self._busy,
-            longer_than=self.chain.hops.longer_than,
+            longer_than=self._longer_than,
             long_sessions=self._long_sessions,
         )
         self.kv_resizes = KvResizes(served, log)
@@ -324,6 +324,10 @@ class ModelHost:
         if election is None or not election.elector.is_repartitioning:
             return False
         return self._has_session_beyond(self._route_tokens())
+
+    def _longer_than(self, tokens: int) -> set[SessionId]:
+        """Return the sessions that may need more than ``tokens`` on this node, now or after a failover."""
+        return self.chain.hops.longer_than(tokens) | self.copies.standby.longer_than(tokens)
 
     def _long_sessions(self) -> frozenset[SessionId]:
         """Return the running sessions that have a long KV cache here, which may be their own or a replicated one.
