@@ -12,7 +12,7 @@ from tests.household.disturbances import DISTURB
 from tests.household.invariants import Circumstances
 from tests.household.models import CHAT
 
-_EVENTS = {
+EVENTS = {
     "prefill": lambda event: event["ev"] == "route",
     "failover": lambda event: event["ev"] == "failover",
     "spare wakes": lambda event: event["ev"] == "recovered" and event["from_disk"],
@@ -135,7 +135,7 @@ class StepPlayer:
     def _has_occurred(self, trigger):
         if trigger == "decode":
             return len(self.exchanges[0].response.text) >= _DECODED
-        return any(map(_EVENTS[trigger], self.events()))
+        return any(map(EVENTS[trigger], self.events()))
 
     def _victim(self, hop):
         """Return a device on the step's first route, or any other if all of those were disturbed already."""

@@ -22,6 +22,7 @@ SMALL = ("--nodes", "4", "--faults-s", "12", "--watch-s", "5")  # about four sec
 DISKS = ("--mode", "disks", "--faults-s", "20")
 WIFI = ("--mode", "wifi", "--faults-s", "20", "--watch-s", "3")  # about three
 LONG = ("--mode", "long", "--faults-s", "20")
+HOUSEHOLD = ("--mode", "household")
 TRACE_LINES = 150
 
 
@@ -117,6 +118,18 @@ def test_seeds_with_long_chats() -> None:
 @pytest.mark.parametrize("batch", range(20))
 def test_many_seeds_with_long_chats(batch: int) -> None:
     _run(BASE + 6_000_000 + batch * BATCH, BATCH, *LONG)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [25, 111, 148, 181])
+def test_a_household_that_lost_or_recomputed_a_chat(seed: int) -> None:
+    assert all(row["faults"] for row in _run(seed, 1, *HOUSEHOLD))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", [90, 98, 101, 119, 155, 165, 168, 188, 199])
+def test_more_households_that_lost_or_recomputed_a_chat(seed: int) -> None:
+    assert all(row["faults"] for row in _run(seed, 1, *HOUSEHOLD))
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ import sys
 import time
 
 from tests.sim.whole.disks import DisksScript
+from tests.sim.whole.household import HouseholdScript
 from tests.sim.whole.long_chats import LongScript
 from tests.sim.whole.models import ModelsScript
 from tests.sim.whole.room_list import ListScript
@@ -18,7 +19,14 @@ from tests.sim.whole.script import Plan, Script, run
 from tests.sim.whole.wifi import WifiScript
 
 MODES = ("live", "calm", "safety")
-SCRIPTS = {"models": ModelsScript, "list": ListScript, "disks": DisksScript, "wifi": WifiScript, "long": LongScript}
+SCRIPTS = {
+    "models": ModelsScript,
+    "list": ListScript,
+    "disks": DisksScript,
+    "wifi": WifiScript,
+    "long": LongScript,
+    "household": HouseholdScript,
+}
 
 
 def main() -> int:

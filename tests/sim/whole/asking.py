@@ -42,23 +42,25 @@ class Wish:
     more: Mapping[str, Any] = field(default_factory=dict)  # further fields of the request
     turn: int = 0  # of a chat that begins with ``prompt``; 0: no chat
     is_patient: bool = False  # it stays with an entry that hangs
+    messages: list[tuple[str, str]] = field(default_factory=list)  # A chat's roles and contents replace ``prompt``.
     got: list[int] = field(default_factory=list)
     final: Mapping[str, Any] | None = None
     want: list[int] = field(init=False)
 
     def __post_init__(self) -> None:
         sampling = Sampling(temperature=self.temperature, seed=self.number)
-        self.messages = [("user", self.prompt)]
+        self.messages = [("user", self.prompt)] if self.turn else self.messages
         for _ in range(1, self.turn):
             said = reference(tuple(chat_ids(*self.messages).encode()), self.max_tokens, self.layers)
             self.messages += [("assistant", bytes(said).decode()), ("user", "Why?")]
-        text = chat_ids(*self.messages) if self.turn else self.prompt
+        text = chat_ids(*self.messages) if self.messages else self.prompt
+        self.tokens = len(text) + self.max_tokens
         self.want = reference(tuple(text.encode()), self.max_tokens, self.layers, sampling=sampling)
 
     def body(self) -> dict[str, Any]:
         messages = [{"role": role, "content": content} for role, content in self.messages]
         return {
-            **({"messages": messages} if self.turn else {"prompt": self.prompt}),
+            **({"messages": messages} if messages else {"prompt": self.prompt}),
             "max_tokens": self.max_tokens,
             "stream": True,
             "seed": self.number,

@@ -34,6 +34,7 @@ class LongRoom(WifiRoom):
 class LongScript(WifiScript):
     room_class = LongRoom
     context = 0  # The undisturbed room advertises this many tokens.
+    is_short_of_memory = True  # Memory limits the context, and not the model.
 
     async def main(self) -> None:
         with mock.patch.object(hash_model, "KV_BYTES", KV_BYTES):
@@ -48,7 +49,7 @@ class LongScript(WifiScript):
             while any(device.host.served.spares_coming for device in devices):
                 await trio.sleep(1.0)
         self.context = await advertised(devices[0])
-        assert self.context < hash_model.CONTEXT
+        assert self.context < hash_model.CONTEXT or not self.is_short_of_memory
         return devices
 
     async def chat(self, entry: Device, share: float, *faults, tokens: int = 20) -> Attempt:

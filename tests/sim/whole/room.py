@@ -59,7 +59,8 @@ class Room:
         self._died: list[tuple[float, LayerRange]] = []
         self.over = trio.CancelScope()
         rng = dice.stream("model")
-        self._model = f"{self.model},recurrent={int(rng.random() < 0.3)}"
+        self.is_recurrent = rng.random() < 0.3
+        self._model = f"{self.model},recurrent={int(self.is_recurrent)}"
         self._flags = ("--cache-disk-mb", rng.choice("011"))
 
     def without_spares(self) -> None:
@@ -130,7 +131,7 @@ class Room:
         rest = fields.get("text") or " ".join(
             f"{key}={self._short(value)}"
             for key, value in fields.items()
-            if key not in ("ev", "node", "name", "t", "level", "signature")
+            if key not in ("ev", "node", "name", "t", "level")
         )
         self.note(name, f"{ev}{about} {rest}")
 

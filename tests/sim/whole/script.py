@@ -129,6 +129,7 @@ class Script:
     room_class = Room
 
     def __init__(self, dice: Dice, net: Net, home: Path, devices: dict[str, Device], plan: Plan) -> None:
+        self.seed = dice.seed
         self.rng = dice.stream("script")
         self.net, self.plan = net, plan
         self.processes = Processes()

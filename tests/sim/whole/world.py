@@ -147,10 +147,10 @@ class Dice:
     """All randomness of a run, in streams that do not disturb each other."""
 
     def __init__(self, seed: int) -> None:
-        self._seed = seed
+        self.seed = seed
 
     def stream(self, name: str) -> random.Random:
-        return _Random(f"{self._seed} {name}")
+        return _Random(f"{self.seed} {name}")
 
 
 _Random: Final = random.Random

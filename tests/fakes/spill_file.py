@@ -1,0 +1,25 @@
+"""A spill file without a disk or threads, for the simulators."""
+
+from meshd.inference.worker.kv.records import SpillRecord
+
+
+class MemorySpillFile:
+    """Keeps its records in memory, and never fails or runs out of space."""
+
+    losses = size_bytes = stored_bytes = unwritten_bytes = 0
+    warning = ""
+
+    def add(self, source, size):
+        data = source()
+        return SpillRecord(self, 0, size, (), lambda: data)
+
+    def begin_read(self, record):
+        return record.source
+
+    def grows_into_reserve(self, _size):
+        return False
+
+    def _do_nothing(self, *_arguments):
+        """Stand in for the methods that wait for the disk or manage its space."""
+
+    check = flush = free = release_memory = trim = _do_nothing
