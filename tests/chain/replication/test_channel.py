@@ -1,6 +1,7 @@
 """Replication over a link of limited bandwidth, in virtual time."""
 
 from collections import Counter
+from functools import partial
 from random import Random
 
 import pytest
@@ -8,7 +9,9 @@ import trio
 
 from meshd.chain.replication.channel import PeerChannel, RateLimit
 from meshd.chain.replication.messages import Ack, Fragment
+from meshd.chain.transcript import Transcript
 from meshd.links.interface import Message
+from meshd.vocabulary import MB
 from tests.chain.replication.rooms import virtual
 from tests.fakes.scheduling import seeded_scheduler
 from tests.links.link_pair import Ends, Radio
@@ -50,3 +53,22 @@ async def test_replication_neither_starves_nor_fills_the_queue_of_a_slow_link(mb
     assert received == 8 * piece
     assert utilisation > 0.25
     assert near.delay_integral / elapsed_s < 0.002
+
+
+@pytest.mark.parametrize("pass_s", [0.0, 2.0])
+@virtual
+async def test_a_channel_tells_a_standbys_long_forward_pass_from_a_slow_link(pass_s):
+    async def standby(stream):
+        while message := await stream.receive():
+            if Fragment.read_untrusted(message).tokens is not None:
+                await trio.sleep(pass_s)
+            await stream.send(Ack(0).message())
+
+    async with trio.open_nursery() as nursery:
+        ends = Ends(nursery, *Radio.pair(10 * MB, 0.001), standby)
+        stream = await ends.dialler.open(Message("offer"))
+        channel = PeerChannel(RateLimit(8), Counter())
+        await channel.send(stream, bytes(3 * MB), partial(Fragment, tokens=Transcript()))
+        nursery.cancel_scope.cancel()
+    assert trio.current_time() > 2.5 + pass_s
+    assert channel.delay_s == pytest.approx(pass_s, abs=0.25)

@@ -552,3 +552,14 @@ async def test_a_resume_takes_the_next_best_state_if_the_best_was_evicted():
         room.nodes[2].copies.standby.catalog[evicted.session] = evicted
         assert (await room.ask(OTHER_ENTRY, over(forced=got))).tokens == RIGHT[100:]
         assert max(rows) <= FEW
+
+
+@virtual
+async def test_a_standby_lists_a_long_chat_only_while_it_runs():
+    async with room_of(WHOLE, WHOLE) as room:
+        standby, counts = room.nodes[2].copies.standby, []
+        await struck(room, over(1), {60: lambda: counts.extend(len(standby.longer_than(n)) for n in (700, 2048))})
+        await trio.sleep(5)
+        assert counts == [1, 0]
+        assert standby.catalog
+        assert not standby.longer_than(700)

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from meshd import config
+from meshd.election.elector import ReplicaState
 from meshd.election.service import LastRange
 from meshd.hosting.replica.placement import Placement
 from meshd.hosting.replica.replica import NodeMemory, Replica
@@ -84,6 +85,7 @@ class Survivor:
             sessions_at_risk=frozenset,
         )
         self.replica.election = MagicMock()
+        self.replica.election.elector.state = ReplicaState.SERVING
         kv = self.replica.kv = MagicMock(total_bytes=100 * MB, kept_tokens=0)
         kv.keep_context = partial(setattr, kv, "kept_tokens")
 
@@ -103,6 +105,17 @@ def test_a_survivor_keeps_its_context_if_its_new_layers_need_more_memory(tmp_pat
     assert survivor.hold(3, 8) == 0
     survivor.served.held_context = 2048
     assert survivor.hold(*taken) == 2048 * is_kept
+
+
+@pytest.mark.parametrize(("state", "kept"), [(ReplicaState.MOVING, 2048), (ReplicaState.SERVING, 0)])
+def test_a_survivor_keeps_its_context_if_the_lost_node_returns_during_its_move(tmp_path, state, kept):
+    survivor = Survivor(tmp_path)
+    survivor.replica.election.elector.state = state
+    survivor.served.held_context = 2048
+    survivor.hold(6, 8)
+    survivor.served.held_context = 0
+    survivor.hold(6, 8)
+    assert survivor.hold(3, 8) == kept
 
 
 def test_a_survivor_keeps_that_context_across_restarts_until_it_holds_its_own_layers(tmp_path):

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 pytest.importorskip("llama_cpp")
 
 from meshd.errors import Busy
-from meshd.inference.engine import Restore
+from meshd.inference.engine import BeginCopy, Export, Exported, Reserve, Restore, StorePiece
 from meshd.inference.llama_engine.calibration import calibrate
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.tolerance import PROMPTS
@@ -198,3 +198,30 @@ def test_a_failover_that_finds_no_memory_keeps_the_replicated_cache_for_its_retr
         assert standby.ledger.total(Use.COPY)
         standby.sessions.drop("other")
         assert standby.ask(restore).have == 256
+
+
+def test_a_failover_is_refused_before_its_fetch_while_another_session_has_the_memory(tmp_path):
+    folder = tiny(tmp_path)
+    budget = kv_bytes_for(read_manifest(folder).spec, WHOLE, 512)
+    with loaded(folder, budget) as stage:
+        worker, reserve = Worker(stage, budget), Reserve("s", WHOLE, 448).message()
+        worker.step(WHOLE, 0, IDS[:192], "other")
+        with pytest.raises(Busy):
+            worker.copies.answer(reserve, 0.0)
+        worker.sessions.drop("other")
+        worker.copies.answer(reserve, 0.0)
+        with pytest.raises(Busy):
+            worker.step(WHOLE, 0, IDS[:192], "later")
+
+
+def test_a_running_session_is_exported_for_another_without_memory_for_a_copy(tmp_path):
+    folder = tiny(tmp_path)
+    budget = kv_bytes_for(read_manifest(folder).spec, WHOLE, 512)
+    with loaded(folder, budget) as first, loaded(folder) as second:
+        full, peer = Worker(first, budget), Worker(second)
+        full.step(WHOLE, 0, IDS[:448], prompt=448)
+        made = full.ask(Export("fetch", WHOLE, WHOLE, 0, 448, 8 * MB, source="s", running=True), Exported)
+        peer.ask(BeginCopy("fetch", WHOLE))
+        peer.ask(StorePiece("fetch", WHOLE, 0, made.piece))
+        assert peer.restore(WHOLE, 448, source="fetch", prompt=448) == 448
+        np.testing.assert_array_equal(*(each.step(WHOLE, 448, IDS[:3], prompt=448) for each in (full, peer)))
