@@ -10,6 +10,8 @@ Invariants:
   in flight.
 * A result is ignored unless its probe is in flight.
 * No peer is admitted without a probe, unless admission is off.
+* An engine that changes its range within layers that have passed stays admitted while its new probe is pending. It may
+  be the only replica that is left, and too busy to answer that probe soon.
 * A probe that could not run (link lost, target busy) gives no verdict and is retried soon.
 * A failed probe is retried with exponential backoff, since the fault may get fixed.
 """
@@ -17,7 +19,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from meshd.election.admission.qspec import probe_compute_s
@@ -49,6 +51,10 @@ class Subject:
     layers: LayerRange
     digest: str
 
+    def covers(self, other: Subject) -> bool:
+        """Return whether ``other`` is the same engine, with some or all of these layers."""
+        return self.layers.covers(other.layers) and replace(self, layers=other.layers) == other
+
 
 def subject_of(advert: Advert) -> Subject | None:
     """Return the key under which test results for the advertised engine are stored, or None if it holds no layers."""
@@ -76,6 +82,7 @@ class VerdictBook:
     def __init__(self, me: NodeId, *, enabled: bool = True) -> None:
         self._me, self._enabled = me, enabled
         self._entries: dict[Subject, _Entry] = {}
+        self._passed: set[Subject] = set()  # An engine's earlier range stays here while it covers the present one.
         # This holds the start time and deadline of each probe in flight.
         self._out: dict[Subject, tuple[float, float]] = {}
 
@@ -84,6 +91,7 @@ class VerdictBook:
         present = {s: a for a in adverts if (s := subject_of(a)) is not None and s.node_id != self._me}
         for gone in self._entries.keys() - present.keys():
             del self._entries[gone]
+        self._passed = {each for each in self._passed if each in present or any(map(each.covers, present))}
         for fresh in present.keys() - self._entries.keys():
             timeout_s = PROBE_GRACE_S + probe_compute_s(fresh.layers, present[fresh].capability.layer_ms_64)
             self._entries[fresh] = _Entry(due=now, patience_s=timeout_s)
@@ -101,8 +109,10 @@ class VerdictBook:
             return None, "holds no layers"
         if not self._enabled:
             return True, "admission is off"
-        entry = self._entries.get(subject)
-        return (entry.admitted, entry.reason) if entry is not None else (None, "not yet probed")
+        entry = self._entries.get(subject) or _Entry()
+        if entry.admitted is None and any(each.covers(subject) for each in self._passed):
+            return True, "probed"
+        return entry.admitted, entry.reason
 
     def next_probe(self, digest: str, now: float) -> Subject | None:
         """Return the peer engine to test next, or None if none is due or running probes must finish first.
@@ -127,16 +137,14 @@ class VerdictBook:
         if entry is None:
             return False
         entry.admitted, entry.reason, entry.failures, entry.misses = True, "probed", 0, 0
+        self._passed.add(subject)
         return True
 
     def failed(self, subject: Subject, reason: str, now: float) -> bool:
         """Reject a peer that failed its correctness test, and schedule a retest. Return False if no test was running."""
-        entry = self._take(subject)
-        if entry is None:
+        if self._take(subject) is None:
             return False
-        entry.admitted, entry.reason = False, reason
-        entry.due = now + _backoff_s(_FAILED_BACKOFF_S, entry.failures)
-        entry.failures += 1
+        self._reject(subject, reason, now)
         return True
 
     def unavailable(self, subject: Subject, reason: str, now: float) -> bool:
@@ -155,10 +163,15 @@ class VerdictBook:
         entry = self._entries.get(subject)
         if entry is None or entry.admitted is False:
             return False
-        entry.admitted, entry.reason = False, reason
-        entry.due = now + max(_QUARANTINE_S, _backoff_s(_FAILED_BACKOFF_S, entry.failures))
-        entry.failures += 1
+        self._reject(subject, reason, now, least_s=_QUARANTINE_S)
         return True
+
+    def _reject(self, subject: Subject, reason: str, now: float, least_s: float = 0.0) -> None:
+        entry = self._entries[subject]
+        entry.admitted, entry.reason = False, reason
+        entry.due = now + max(least_s, _backoff_s(_FAILED_BACKOFF_S, entry.failures))
+        entry.failures += 1
+        self._passed = {each for each in self._passed if not each.covers(subject)}
 
     def retry(self) -> None:
         """Immediately retry the probes that could not run, now that the cause has been resolved."""

@@ -68,6 +68,30 @@ def test_a_verdict_is_about_one_start_of_one_range_of_one_model(other: Advert) -
     assert book.verdict(peer())[0] is None, "what is gone is forgotten"
 
 
+def test_an_engine_stays_admitted_within_the_layers_that_have_passed_and_is_probed_again() -> None:
+    book = book_of(peer())
+    book.passed(probe(book))
+    for now, layers in enumerate([(0, 8), (0, 15), (4, 15)], 1):
+        moved = peer(layers=layers)
+        assert book.verdict(moved)[0] is True
+        book.observe([moved], now)
+        subject = probe(book, now)
+        assert subject == subject_of(moved)
+        book.unavailable(subject, "busy", now)
+        assert book.verdict(moved)[0] is True
+
+
+@pytest.mark.parametrize("reject", [VerdictBook.failed, VerdictBook.quarantine])
+def test_a_wrong_result_in_one_range_cancels_the_engines_earlier_passes(reject) -> None:
+    book, narrow = book_of(peer()), peer(layers=(0, 8))
+    book.passed(probe(book))
+    book.observe([narrow], 1.0)
+    assert reject(book, probe(book, 1.0), "rows are off", 1.0)
+    assert book.verdict(narrow) == (False, "rows are off")
+    book.observe([peer()], 2.0)
+    assert book.verdict(peer())[0] is None
+
+
 def test_an_answer_about_an_earlier_start_is_dropped() -> None:
     book = book_of(peer())
     old = probe(book)
