@@ -121,7 +121,7 @@ def test_many_seeds_with_long_chats(batch: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [25, 111, 148, 181])
+@pytest.mark.parametrize("seed", [25, 111, 148, 173, 181])
 def test_a_household_that_lost_or_recomputed_a_chat(seed: int) -> None:
     assert all(row["faults"] for row in _run(seed, 1, *HOUSEHOLD))
 

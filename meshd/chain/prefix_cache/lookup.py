@@ -130,10 +130,12 @@ class StateLookup:
             found += await self._peers_parts(engine, opening, wanted, kept.have)
             if (parts := cover(found, layers)) != tried:
                 kept = await self._fetch(engine, opening, wanted, parts, kept=kept, alive=alive)
-            # The node that is being replaced may list the state, but be unable to send it. Its standby has it too.
-            responsive = cover([place for place in found if place.node not in self._slow_until], layers)
-            if self._is_failover(opening) and responsive not in (tried, parts):
-                kept = await self._fetch(engine, opening, wanted, responsive, kept=kept, alive=alive)
+            # The node that is being replaced may list the state but be unable to send it, and this node may list that of
+            # an engine that it has closed. The standby has it too.
+            failed = {*self._slow_until, *(place.node for _, place in tried)}
+            others = cover([place for place in found if place.node not in failed], layers)
+            if self._is_failover(opening) and others not in (tried, parts):
+                kept = await self._fetch(engine, opening, wanted, others, kept=kept, alive=alive)
         return _with_breakpoint(kept, max([same, *(place.have for place in found)]))
 
     def _is_failover(self, opening: Opening) -> bool:
