@@ -10,8 +10,8 @@ Invariants:
   in flight.
 * A result is ignored unless its probe is in flight.
 * No peer is admitted without a probe, unless admission is off.
-* An engine that changes its range within layers that have passed stays admitted while its new probe is pending. It may
-  be the only replica that is left, and too busy to answer that probe soon.
+* An engine that returns from an outage, or changes its range within layers that have passed, stays admitted while its
+  new probe is pending. It may be the only replica that is left, and too busy or too full to answer that probe soon.
 * A probe that could not run (link lost, target busy) gives no verdict and is retried soon.
 * A failed probe is retried with exponential backoff, since the fault may get fixed.
 """
@@ -86,12 +86,16 @@ class VerdictBook:
         # This holds the start time and deadline of each probe in flight.
         self._out: dict[Subject, tuple[float, float]] = {}
 
-    def observe(self, adverts: Iterable[Advert], now: float) -> None:
-        """Update the set of alive or suspect peers, and discard the verdicts and running probes of engines that are gone."""
+    def observe(self, adverts: Iterable[Advert], now: float, absent: Iterable[Advert] = ()) -> None:
+        """Update the set of alive or suspect peers, and discard the verdicts and running probes of engines that are gone.
+
+        The ``absent`` peers may return from an outage. They are not probed meanwhile, but their passes are kept.
+        """
         present = {s: a for a in adverts if (s := subject_of(a)) is not None and s.node_id != self._me}
         for gone in self._entries.keys() - present.keys():
             del self._entries[gone]
-        self._passed = {each for each in self._passed if each in present or any(map(each.covers, present))}
+        known = {*present, *filter(None, map(subject_of, absent))}
+        self._passed = {each for each in self._passed if each in known or any(map(each.covers, known))}
         for fresh in present.keys() - self._entries.keys():
             timeout_s = PROBE_GRACE_S + probe_compute_s(fresh.layers, present[fresh].capability.layer_ms_64)
             self._entries[fresh] = _Entry(due=now, patience_s=timeout_s)

@@ -107,7 +107,9 @@ class Prober:
             while True:
                 self._wakeup = trio.Event()
                 now = trio.current_time()
-                self._book.observe((m.advert for m in self._directory().peers if _present(m)), now)
+                peers = self._directory().peers
+                absent = (m.advert for m in peers if m.may_return and not m.is_here)
+                self._book.observe((m.advert for m in peers if _present(m)), now, absent)
                 digest = self._digest()
                 subject = self._book.next_probe(digest, now) if digest else None
                 if subject is not None:

@@ -81,6 +81,17 @@ def test_an_engine_stays_admitted_within_the_layers_that_have_passed_and_is_prob
         assert book.verdict(moved)[0] is True
 
 
+@pytest.mark.parametrize(("returned", "admitted"), [(peer(), True), (peer(generation=2), None)])
+def test_an_engine_that_returns_from_an_outage_stays_admitted_and_is_probed_again(returned: Advert, admitted) -> None:
+    book = book_of(peer())
+    book.passed(probe(book))
+    book.observe([], 20.0, absent=[peer()])
+    assert book.next_probe("d", 20.0) is None
+    book.observe([returned], 30.0)
+    assert book.verdict(returned)[0] is admitted
+    assert probe(book, 30.0) == subject_of(returned)
+
+
 @pytest.mark.parametrize("reject", [VerdictBook.failed, VerdictBook.quarantine])
 def test_a_wrong_result_in_one_range_cancels_the_engines_earlier_passes(reject) -> None:
     book, narrow = book_of(peer()), peer(layers=(0, 8))
