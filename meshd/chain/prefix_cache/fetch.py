@@ -60,7 +60,8 @@ class SpanFetch:
     """Coordinates the ``parts`` (layer ranges) of one fetch of positions ``[start, end)``.
 
     ``restore`` moves received state into the session. ``have`` is each part's progress, ``end`` is lowered if a part
-    ends early, and ``failure`` is the first failure.
+    ends early, and ``failure`` is the first failure. A failover always gets the longest grace period, because its peer
+    is usually busy with the same failure, and may be slow to start.
     """
 
     def __init__(
@@ -72,6 +73,7 @@ class SpanFetch:
         *,
         here: NodeId,
         restore: Callable[[int], Awaitable[None]],
+        is_failover: bool,
     ) -> None:
         layers = LayerRange(parts[0][0].start, parts[-1][0].end)
         self.have = {part: start for part, _ in parts}
@@ -86,9 +88,8 @@ class SpanFetch:
         self._here = here
         self._is_parallel = not info.snapshot_bytes and _can_fetch_in_parallel(parts, here)
         self._span = max(BLOCK_TOKENS, SPAN_BYTES // token_bytes(info.spec, layers))
-        self._grace_s = min(
-            STALL_S, max(thresholds.FETCH_S, GRACE_FRACTION * info.prefill_s_per_token(layers) * (end - start))
-        )
+        grace_s = max(thresholds.FETCH_S, GRACE_FRACTION * info.prefill_s_per_token(layers) * (end - start))
+        self._grace_s = STALL_S if is_failover else min(STALL_S, grace_s)
         self._due = math.inf
         self._race = trio.CancelScope()
         self._advanced = trio.Event()

@@ -47,7 +47,7 @@ from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
 REPLY_TIMEOUT_S: Final = 0.25  # A lookup normally waits this long for the peers' replies.
 # Until a peer reports a hit, a lookup waits up to this fraction of the time that recomputing would take.
 LOOKUP_WAIT_FRACTION: Final = 0.05
-SLOW_PEER_BACKOFF_S: Final = 60.0  # After a fetch that was too slow, the peer is skipped for this long.
+SLOW_PEER_BACKOFF_S: Final = 60.0  # After a fetch that was too slow, new requests skip the peer for this long.
 MAX_QUERIED_PEERS: Final = 16
 # Up to this many matching local sessions are tried, because the engine may have evicted some of them.
 MAX_LOCAL_MATCHES: Final = 4
@@ -308,7 +308,7 @@ class StateLookup:
             member.node_id: member
             for member in stages
             if compatible(directory.me and directory.me.running(layers), member)
-            and member.node_id not in self._slow_until
+            and (member.node_id not in self._slow_until or self._is_failover(opening))
             if wanted.answered or member.advert.offer.arith == info.arith
         }
         computing_s = info.prefill_s_per_token(layers) * (wanted.end - have)
@@ -339,7 +339,8 @@ class StateLookup:
         end = min(wanted.end - 1, min((place.have for _, place in parts), default=0))
         if (end - start) * engine.info.prefill_s_per_token(layers) < thresholds.FETCH_S:
             return kept
-        if self._is_failover(opening) and any(place.node != me for _, place in parts):
+        is_failover = self._is_failover(opening)
+        if is_failover and any(place.node != me for _, place in parts):
             await engine.reserve(Reserve(opening.session, layers, opening.reserve_tokens))
         foreign = next((place.node for _, place in parts if not self._is_exact(engine, place)), None)
         session = SessionId(f"{self._rng.getrandbits(128):032x}")
@@ -365,7 +366,7 @@ class StateLookup:
 
         # Nodes report matches in whole blocks, but can also send the matching part of the next block.
         asked = min(wanted.end - 1, end + BLOCK_TOKENS - 1) if opening.cuts_anywhere else end
-        fetch = SpanFetch(engine.info, parts, start, asked, here=me, restore=restore)
+        fetch = SpanFetch(engine.info, parts, start, asked, here=me, restore=restore, is_failover=is_failover)
         try:
             await engine.begin_copy(BeginCopy(session, layers, first=start, passing=True))
             self._slow_until |= dict.fromkeys(await fetch.run(bring), trio.current_time() + SLOW_PEER_BACKOFF_S)

@@ -23,10 +23,10 @@ def _shortest_spans(monkeypatch):
     monkeypatch.setattr(fetching, "SPAN_BYTES", 0)
 
 
-async def fetched(piece_s, *, fails_at=END, nodes="ab", snapshot_bytes=0):
+async def fetched(piece_s, *, fails_at=END, nodes="ab", snapshot_bytes=0, row_s=ROW_S, start_s=0.0, is_failover=False):
     """The positions that were restored, the most that waited for that, and the slow peers."""
     info = SimpleNamespace(
-        spec=spec(), snapshot_bytes=snapshot_bytes, prefill_s_per_token=lambda layers: ROW_S * len(layers) / len(FRONT)
+        spec=spec(), snapshot_bytes=snapshot_bytes, prefill_s_per_token=lambda layers: row_s * len(layers) / len(FRONT)
     )
     restored = [0]
     waiting = []
@@ -36,6 +36,7 @@ async def fetched(piece_s, *, fails_at=END, nodes="ab", snapshot_bytes=0):
         restored.append(end)
 
     async def bring(part, place):
+        await trio.sleep(start_s)
         for have in range(PIECE, fetch.end + 1, PIECE):
             await trio.sleep(piece_s[place.node])
             if part == BACK and have > fails_at:
@@ -45,9 +46,9 @@ async def fetched(piece_s, *, fails_at=END, nodes="ab", snapshot_bytes=0):
                 return
 
     parts = [(part, KvLocation(node, part, END)) for part, node in zip((FRONT, BACK), nodes, strict=True)]
-    fetch = SpanFetch(info, parts, 0, END, here="h", restore=restore)
+    fetch = SpanFetch(info, parts, 0, END, here="h", restore=restore, is_failover=is_failover)
     slow = await fetch.run(bring)
-    return restored[1:], max(waiting), slow
+    return restored[1:], max(waiting, default=0), slow
 
 
 @virtual
@@ -75,6 +76,15 @@ async def test_a_peer_that_is_slower_than_computing_is_given_up():
     restored, _, slow = await fetched({"a": 0.001, "b": 3.0})
     assert 0 < restored[-1] < END // 4
     assert slow == {"b"}
+
+
+@pytest.mark.parametrize(
+    ("is_failover", "start_s", "is_complete"), [(False, 1.0, False), (True, 1.0, True), (True, 6.0, False)]
+)
+@virtual
+async def test_only_a_failover_waits_for_a_busy_peer_to_start(is_failover, start_s, is_complete):
+    restored, _, slow = await fetched({"a": 0.001, "b": 0.001}, row_s=0.0002, start_s=start_s, is_failover=is_failover)
+    assert (END in restored, not slow) == (is_complete, is_complete)
 
 
 @virtual
