@@ -18,7 +18,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -38,6 +38,8 @@ _FAILED_BACKOFF_S: Final = (5.0, 300.0)
 _UNAVAILABLE_BACKOFF_S: Final = (0.5, 30.0)
 # A node that computed a wrong result while serving is not tested again for at least this long.
 _QUARANTINE_S: Final = 60.0
+# A pass outlasts an absence of this length. After a longer one, no request is waiting for that node any more.
+PASS_RETENTION_S: Final = 60.0
 NEVER: Final = float("inf")
 
 
@@ -82,26 +84,35 @@ class VerdictBook:
     def __init__(self, me: NodeId, *, enabled: bool = True) -> None:
         self._me, self._enabled = me, enabled
         self._entries: dict[Subject, _Entry] = {}
-        self._passed: set[Subject] = set()  # An engine's earlier range stays here while it covers the present one.
+        # This maps each pass to its expiry time. An engine's earlier range stays while it covers the present one.
+        self._passed: dict[Subject, float] = {}
         # This holds the start time and deadline of each probe in flight.
         self._out: dict[Subject, tuple[float, float]] = {}
 
     def observe(self, adverts: Iterable[Advert], now: float, absent: Iterable[Advert] = ()) -> None:
         """Update the set of alive or suspect peers, and discard the verdicts and running probes of engines that are gone.
 
-        The ``absent`` peers may return from an outage. They are not probed meanwhile, but their passes are kept.
+        The ``absent`` peers may return from an outage. They are not probed meanwhile, but keep their passes for a while.
         """
         present = {s: a for a in adverts if (s := subject_of(a)) is not None and s.node_id != self._me}
         for gone in self._entries.keys() - present.keys():
             del self._entries[gone]
-        known = {*present, *filter(None, map(subject_of, absent))}
-        self._passed = {each for each in self._passed if each in known or any(map(each.covers, known))}
+        self._renew_passes(present, set(filter(None, map(subject_of, absent))), now)
         for fresh in present.keys() - self._entries.keys():
             timeout_s = PROBE_GRACE_S + probe_compute_s(fresh.layers, present[fresh].capability.layer_ms_64)
             self._entries[fresh] = _Entry(due=now, patience_s=timeout_s)
         for subject, (_, until) in list(self._out.items()):
             if subject not in self._entries or now >= until:
                 del self._out[subject]
+
+    def _renew_passes(self, present: Collection[Subject], absent: Collection[Subject], now: float) -> None:
+        for each, until in list(self._passed.items()):
+            if each in present or any(map(each.covers, present)):
+                self._passed[each] = NEVER
+            elif now < until and any(map(each.covers, absent)):
+                self._passed[each] = min(until, now + PASS_RETENTION_S)
+            else:
+                del self._passed[each]
 
     def verdict(self, advert: Advert) -> tuple[bool | None, str]:
         """Return whether a peer has passed this node's correctness test, and the reason.
@@ -141,7 +152,7 @@ class VerdictBook:
         if entry is None:
             return False
         entry.admitted, entry.reason, entry.failures, entry.misses = True, "probed", 0, 0
-        self._passed.add(subject)
+        self._passed[subject] = NEVER
         return True
 
     def failed(self, subject: Subject, reason: str, now: float) -> bool:
@@ -175,7 +186,7 @@ class VerdictBook:
         entry.admitted, entry.reason = False, reason
         entry.due = now + max(least_s, _backoff_s(_FAILED_BACKOFF_S, entry.failures))
         entry.failures += 1
-        self._passed = {each for each in self._passed if not each.covers(subject)}
+        self._passed = {each: until for each, until in self._passed.items() if not each.covers(subject)}
 
     def retry(self) -> None:
         """Immediately retry the probes that could not run, now that the cause has been resolved."""

@@ -11,6 +11,7 @@ from meshd.election.admission.book import (
     MAX_IN_FLIGHT,
     NEVER,
     OVERDUE_S,
+    PASS_RETENTION_S,
     PROBE_GRACE_S,
     ProbeGate,
     Subject,
@@ -90,6 +91,15 @@ def test_an_engine_that_returns_from_an_outage_stays_admitted_and_is_probed_agai
     book.observe([returned], 30.0)
     assert book.verdict(returned)[0] is admitted
     assert probe(book, 30.0) == subject_of(returned)
+
+
+def test_a_pass_does_not_outlast_a_long_absence() -> None:
+    book = book_of(peer())
+    book.passed(probe(book))
+    for now in (20.0, 40.0, 20.0 + PASS_RETENTION_S):
+        assert book.verdict(peer())[0] is True
+        book.observe([], now, absent=[peer()])
+    assert book.verdict(peer())[0] is None
 
 
 @pytest.mark.parametrize("reject", [VerdictBook.failed, VerdictBook.quarantine])
