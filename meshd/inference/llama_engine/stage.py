@@ -348,6 +348,11 @@ class LlamaStage:
         self._weights_space_bytes = memory_bytes
         self._fit_weights()
 
+    def trim_weights(self, size_bytes: int) -> None:
+        """Shrink the cache of streamed weights (`worker.stage.StreamingStage`)."""
+        if self.disk is not None:
+            self.disk.cache.trim(size_bytes)
+
     @property
     def sheddable_bytes(self) -> int:
         return self._shedder.sheddable_bytes if self._shedder and self.batch_invariant else 0

@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import groupby
 from typing import Protocol, cast
 
@@ -166,6 +167,7 @@ class Loop:
         pool = self._pool = stage if isinstance(stage, PooledStage) else None
         self._limit = messages.LimitCaches(None)
         self._ceiling: Ceiling | None = None  # This one covers the draft head too, unlike the ledger's.
+        self._is_ceiling_pending = False  # It arrived during a pass, and the ledger does not have it yet.
         self._head_bytes = 0  # The draft head takes this much of the KV memory.
         # The prefix cache is disabled if the stage's states cannot be truncated to a prefix.
         cache_limit = config.prefix_bytes if stage.packs or stage.checkpoints else 0
@@ -182,7 +184,7 @@ class Loop:
                 cast(CopyingStage, stage), self._sessions, config, blocks=blocks, file=file, on_progress=vitals.advance
             )
         if isinstance(stage, StreamingStage):
-            stage.between_reads = self.export_within_pass
+            stage.between_reads = partial(self._between_reads, stage)
         if kept is not None:
             self._resume(kept)
 
@@ -249,6 +251,24 @@ class Loop:
         """Return how many seconds to wait for more decode steps before starting the next batch."""
         return self._window.wait_s(self._clock(), self._batcher.decoding) if self._runs else 0.0
 
+    def _between_reads(self, stage: StreamingStage) -> None:
+        self.export_within_pass()
+        if self._from_disk:
+            self._trim_within_pass(stage)
+
+    def _trim_within_pass(self, stage: StreamingStage) -> None:
+        """Free cached weights for a new ceiling, because other programs cannot wait for the end of a slow pass.
+
+        The pass uses the KV cache, so that follows the ceiling afterwards.
+        """
+        for call in self._answers.take_early(lambda message: message.kind == messages.SetCeiling.KIND):
+            self._ceiling = messages.SetCeiling.read_untrusted(call.message).ceiling
+            self._is_ceiling_pending = True
+            stage.trim_weights(self._ceiling.cache_bytes - self._resident_bytes_without_weights())
+            self._report_resident()
+            self._vitals.publish()
+            self._answers.reply(call.number)
+
     def export_within_pass(self) -> None:
         """Serve the KV export calls that do not need to wait for the current forward pass.
 
@@ -295,6 +315,8 @@ class Loop:
         # weights.
         if tokens and self._from_disk and self._copies is not None:
             self._copies.store.drop_restored()
+        if self._is_ceiling_pending:
+            self._apply_ceiling()
         self._report(tokens)
 
     def _listen(self) -> None:
@@ -359,16 +381,13 @@ class Loop:
         # Return freed memory to the OS now, because another engine on this node may allocate it immediately.
         if held_bytes < vitals.kv_held - _TRIM_BYTES:
             system.trim_heap()
-        unfilled_bytes = self._sessions.unfilled_bytes
         if held_bytes != vitals.kv_held:  # Counting the pool's blocks is too slow for every token.
-            vitals.overcharged = self._ledger.overcharged_bytes(unfilled_bytes)
+            vitals.overcharged = self._ledger.overcharged_bytes(self._sessions.unfilled_bytes)
         vitals.kv_held = held_bytes
         vitals.kv_kept = self._ledger.kept_bytes
         vitals.shed = self._pool.shed_bytes if self._pool else 0
         vitals.forced_shed = min(vitals.shed, self._ledger.forced_shed_bytes)
-        weights_bytes = self._pool.extra_weights_bytes if self._pool else 0
-        vitals.resident = held_bytes - unfilled_bytes + weights_bytes + (self._head.resident_bytes if self._head else 0)
-        vitals.evictable = self._ledger.evictable_bytes + max(0, weights_bytes)
+        self._report_resident()
         if self._copies and (file := self._copies.file):
             vitals.spilled = file.size_bytes
             vitals.spill_warning = file.warning
@@ -376,6 +395,15 @@ class Loop:
         vitals.draft_warning = self._head.warning if self._head else ""
         vitals.generated(tokens)
         self._report_gpus()
+
+    def _report_resident(self) -> None:
+        weights_bytes = self._pool.extra_weights_bytes if self._pool else 0
+        self._vitals.resident = self._resident_bytes_without_weights() + weights_bytes
+        self._vitals.evictable = self._ledger.evictable_bytes + max(0, weights_bytes)
+
+    def _resident_bytes_without_weights(self) -> int:
+        head_bytes = self._head.resident_bytes if self._head else 0
+        return self._ledger.held_bytes - self._sessions.unfilled_bytes + head_bytes
 
     def _report_gpus(self) -> None:
         if self._gpus is not None:
@@ -562,15 +590,19 @@ class Loop:
                 self._vitals.publish()
             case messages.SetCeiling.KIND:
                 self._ceiling = messages.SetCeiling.read_untrusted(message).ceiling
-                self._follow_ceiling()
-                self._ledger.settle()
-                if self._copies is not None:
-                    self._copies.release_memory(self._sessions.unfilled_bytes)
+                self._apply_ceiling()
                 self._report(0)
                 self._vitals.publish()
             case _:
                 self._stands_by = messages.StandBy.read_untrusted(message).standing
         return None
+
+    def _apply_ceiling(self) -> None:
+        self._is_ceiling_pending = False
+        self._follow_ceiling()
+        self._ledger.settle()
+        if self._copies is not None:
+            self._copies.release_memory(self._sessions.unfilled_bytes)
 
     def _follow_ceiling(self) -> None:
         """Divide the memory that the machine leaves this worker between the draft head and the KV ledger."""

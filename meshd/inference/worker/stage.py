@@ -283,10 +283,15 @@ class ProgressReporter(Protocol):
 class StreamingStage(Protocol):
     """A stage that calls ``between_reads`` while a forward pass is reading weights from disk.
 
-    The worker uses those calls to export the KV of earlier tokens without waiting for the pass to finish.
+    The worker uses those calls to export the KV of earlier tokens, and to free memory, without waiting for the pass to
+    finish.
     """
 
     between_reads: Callable[[], None]
+
+    def trim_weights(self, size_bytes: int) -> None:
+        """Keep at most ``size_bytes`` of streamed weights cached, until the next `PooledStage.limit_caches`."""
+        ...
 
 
 class Offloading(Protocol):

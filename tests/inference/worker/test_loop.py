@@ -516,3 +516,25 @@ def test_only_a_copy_overtakes_a_pass_and_only_one_from_the_disk(from_disk) -> N
     bench.loop.receive(bench.desk.take(0.0))
     assert not bench.desk.errors
     assert bench.loop.wait_s() == 0
+
+
+def test_a_pass_from_the_disk_frees_its_cached_weights_for_a_new_ceiling() -> None:
+    class StreamingStage(CountingStage):
+        between_reads = staticmethod(lambda: None)
+        trim_weights = Mock()
+
+        def step(self, *arguments, **options):
+            call = bench.ask(messages.SetCeiling(Ceiling(5000, 1000)).message())
+            self.between_reads()
+            assert call in bench.desk.replies
+            return super().step(*arguments, **options)
+
+    bench = Bench(stage=StreamingStage(), from_disk=True)
+    first = bench.run("a", 0, [1] * 20)
+    bench.turns()
+    assert bench.ran(first)
+    (size_bytes,) = bench.stage.trim_weights.call_args.args
+    assert 5000 - 100 * 20 <= size_bytes <= 5000
+    second = bench.run("b", 0, [1] * 20)
+    bench.turns()
+    assert isinstance(bench.desk.errors[second], Busy)

@@ -31,6 +31,7 @@ class Disk:
     def __init__(self):
         self.reads = Counter()
         self.cache = WeightCache(self._load, MB)
+        self.between_reads = list
 
     def _load(self, stripe, matrix, buffer):
         self.reads[stripe] += 1
@@ -40,10 +41,12 @@ class Disk:
         self.cache.begin_pass(dense, SPARSE if experts else [])
         for each in dense[:stop_after]:
             assert self.cache.next_dense()[:2].tolist() == [each.tensor.start, 0]
+            self.between_reads()
         if experts:
             self.cache.want_experts([[each] for each in SPARSE], experts)
         for each, expert in [(each, expert) for each in SPARSE for expert in experts][:stop_after]:
             assert self.cache.next_expert()[:2].tolist() == [each.tensor.start, expert]
+            self.between_reads()
 
     def close(self):
         self.cache.close()
@@ -65,6 +68,23 @@ def test_every_piece_is_the_one_asked_for_whatever_is_resized_or_given_up(steps)
                 disk.cache.resize(step)
             else:
                 disk.run(*step)
+
+
+@settings(max_examples=40, deadline=None)
+@given(st.lists(passes, min_size=1, max_size=4), st.lists(st.integers(0, 48 * MB), max_size=60))
+def test_a_trim_within_a_pass_frees_the_cache_and_changes_no_piece(steps, limits):
+    def trim():
+        limit = limits.pop() if limits else 48 * MB
+        disk.cache.trim(limit)
+        assert disk.cache.cached_bytes <= limit
+
+    with closing(Disk()) as disk:
+        disk.cache.resize(48 * MB)
+        disk.run(DENSE, range(EXPERTS))
+        assert disk.cache.cached_bytes == 44 * MB
+        disk.between_reads = trim
+        for step in steps:
+            disk.run(*step)
 
 
 @given(st.integers(0, 48 * MB))

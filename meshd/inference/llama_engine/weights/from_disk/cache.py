@@ -42,6 +42,10 @@ def buffer_bytes(stripe: Stripe) -> int:
     return (stripe.rows + -stripe.rows % PACKED_ROWS) * stripe.row_bytes
 
 
+def _in_steps(space_bytes: int) -> int:
+    return max(0, space_bytes - space_bytes % _SPACE_STEP_BYTES)
+
+
 def allot(dense: Sequence[Stripe], experts: Sequence[Stripe], space_bytes: int) -> dict[Stripe, int]:
     """Divide ``space_bytes`` of cache among the stripes (row ranges) of the weight tensors.
 
@@ -194,8 +198,14 @@ class WeightCache:
 
     def resize(self, space_bytes: int) -> None:
         """Set the cache's memory budget. This must not be called during a pass."""
-        space_bytes = max(0, space_bytes - space_bytes % _SPACE_STEP_BYTES)
-        if space_bytes != self._space_bytes:
+        if (space_bytes := _in_steps(space_bytes)) != self._space_bytes:
+            self._space_bytes = space_bytes
+            self._stop()
+            self._allot()
+
+    def trim(self, space_bytes: int) -> None:
+        """Lower the budget, even during a pass. A chunk that has been prefetched is freed only after its use."""
+        if (space_bytes := _in_steps(space_bytes)) < self._space_bytes:
             self._space_bytes = space_bytes
             self._allot()
 
@@ -204,6 +214,7 @@ class WeightCache:
         if not all(stripe in self._stripe_caches for stripe in itertools.chain(dense, experts)):
             self._used_dense |= dict.fromkeys(dense)
             self._used_experts |= dict.fromkeys(experts)
+            self._stop()
             self._allot()
         if dense != self._order or self._taken != len(dense):
             self._order = dense
@@ -248,7 +259,6 @@ class WeightCache:
         self._order = ()
 
     def _allot(self) -> None:
-        self._stop()
         for stripe, quota in allot(list(self._used_dense), list(self._used_experts), self._space_bytes).items():
             shelf = self._stripe_caches.setdefault(stripe, _StripeCache())
             shelf.quota = quota
