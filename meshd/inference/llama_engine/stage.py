@@ -106,6 +106,7 @@ class LlamaStage:
     on_progress: Callable[[], None] = staticmethod(lambda: None)
     # The stage calls this between reads of weights from disk (`worker.stage.StreamingStage`).
     between_reads: Callable[[], None] = staticmethod(lambda: None)
+    should_abort: Callable[[], bool] = staticmethod(lambda: False)
     # The stage calls this before it raises `ExactnessLost`.
     on_exactness_lost: Callable[[], None] = staticmethod(lambda: None)
 
@@ -655,9 +656,9 @@ class LlamaStage:
         self.between_reads()
 
     def _advance(self) -> bool:
-        """Report progress from ggml's abort callback, and never abort."""
+        """Report progress from ggml's abort callback, and return whether to abort."""
         self.on_progress()
-        return False
+        return self.should_abort()
 
     # --- worker.copying_stage.CopyingStage -----------------------------------------------------------------------------------
 

@@ -168,6 +168,8 @@ class Loop:
         self._limit = messages.LimitCaches(None)
         self._ceiling: Ceiling | None = None  # This one covers the draft head too, unlike the ledger's.
         self._is_ceiling_pending = False  # It arrived during a pass, and the ledger does not have it yet.
+        self._aborted_for: Ceiling | None = None  # The running pass is being aborted in order to follow this ceiling.
+        self._may_abort = False  # A step is running that could be rolled back at no further cost.
         self._head_bytes = 0  # The draft head takes this much of the KV memory.
         # The prefix cache is disabled if the stage's states cannot be truncated to a prefix.
         cache_limit = config.prefix_bytes if stage.packs or stage.checkpoints else 0
@@ -185,6 +187,7 @@ class Loop:
             )
         if isinstance(stage, StreamingStage):
             stage.between_reads = partial(self._between_reads, stage)
+            stage.should_abort = partial(self._should_abort, stage)
         if kept is not None:
             self._resume(kept)
 
@@ -193,7 +196,7 @@ class Loop:
         self._listen()
         self.expire()
         if self._head is not None:
-            self._follow_ceiling()
+            self._follow_ceiling(self._ceiling)
         self.work()
 
     @property
@@ -256,10 +259,35 @@ class Loop:
         if self._from_disk:
             self._trim_within_pass(stage)
 
+    def _allow_abort(self, *, allowed: bool) -> None:
+        self._may_abort, self._aborted_for = allowed, None
+
+    def _should_abort(self, stage: StreamingStage) -> bool:
+        """Return whether the machine is running out of memory that this worker could free, but not within a pass."""
+        self._trim_within_pass(stage)
+        ceiling, pool = self._ceiling, self._pool
+        if not (self._may_abort and self._is_ceiling_pending and ceiling and pool):
+            return False
+        can_free = self._ledger.evictable_bytes > 0 or pool.shed_bytes < pool.sheddable_bytes
+        if can_free and ceiling.session_bytes < self._vitals.resident:
+            self._aborted_for = ceiling
+        return self._aborted_for is not None
+
+    def _free_after_abort(self, ceiling: Ceiling) -> bool:
+        """Free memory for an aborted pass, and return whether there was any.
+
+        Weights are shed for the caches' margin too, so that the pass has time to finish when it runs again.
+        """
+        before_bytes = self._vitals.resident
+        self._apply_ceiling(Ceiling(ceiling.cache_bytes, ceiling.cache_bytes))
+        self._report(0)
+        self._vitals.publish()
+        return self._vitals.resident < before_bytes
+
     def _trim_within_pass(self, stage: StreamingStage) -> None:
         """Free cached weights for a new ceiling, because other programs cannot wait for the end of a slow pass.
 
-        The pass uses the KV cache, so that follows the ceiling afterwards.
+        The pass uses all other memory, so that follows the ceiling afterwards.
         """
         for call in self._answers.take_early(lambda message: message.kind == messages.SetCeiling.KIND):
             self._ceiling = messages.SetCeiling.read_untrusted(call.message).ceiling
@@ -316,7 +344,8 @@ class Loop:
         if tokens and self._from_disk and self._copies is not None:
             self._copies.store.drop_restored()
         if self._is_ceiling_pending:
-            self._apply_ceiling()
+            self._is_ceiling_pending = False
+            self._apply_ceiling(self._ceiling)
         self._report(tokens)
 
     def _listen(self) -> None:
@@ -590,23 +619,22 @@ class Loop:
                 self._vitals.publish()
             case messages.SetCeiling.KIND:
                 self._ceiling = messages.SetCeiling.read_untrusted(message).ceiling
-                self._apply_ceiling()
+                self._apply_ceiling(self._ceiling)
                 self._report(0)
                 self._vitals.publish()
             case _:
                 self._stands_by = messages.StandBy.read_untrusted(message).standing
         return None
 
-    def _apply_ceiling(self) -> None:
-        self._is_ceiling_pending = False
-        self._follow_ceiling()
+    def _apply_ceiling(self, ceiling: Ceiling | None) -> None:
+        self._follow_ceiling(ceiling)
         self._ledger.settle()
         if self._copies is not None:
             self._copies.release_memory(self._sessions.unfilled_bytes)
 
-    def _follow_ceiling(self) -> None:
+    def _follow_ceiling(self, ceiling: Ceiling | None) -> None:
         """Divide the memory that the machine leaves this worker between the draft head and the KV ledger."""
-        if (ceiling := self._ceiling) is None:
+        if ceiling is None:
             return
 
         def make_space(head_bytes: int) -> None:
@@ -673,7 +701,7 @@ class Loop:
             alike.setdefault((run.layers, run.sampling is not None), []).append(piece)
         return sum(self._step(layers, draws, pieces) for (layers, draws), pieces in alike.items())
 
-    def _step(self, layers: LayerRange, draws: bool, pieces: list[Slice[int]]) -> int:
+    def _step(self, layers: LayerRange, draws: bool, pieces: list[Slice[int]], *, may_abort: bool = True) -> int:
         ready: list[tuple[Slice[int], Item]] = []
         for piece in pieces:
             try:
@@ -684,9 +712,13 @@ class Loop:
             return 0
         self._ledger.settle()
         began = self._clock()
+        self._allow_abort(allowed=may_abort and self._stage.packs)
         try:
             outputs = self._stage.step(layers, [item for _, item in ready], logits=draws)
         except Exception as error:  # noqa: BLE001  # Each run is retried alone, so only the bad one fails.
+            if self._aborted_for is not None:
+                has_freed = self._free_after_abort(self._aborted_for)
+                return self._step(layers, draws, [piece for piece, _ in ready], may_abort=has_freed)
             if len(ready) == 1:
                 piece, item = ready[0]
                 if not (item.unwanted and item.unwanted()):
@@ -695,6 +727,8 @@ class Loop:
             if not isinstance(error, Busy):  # A batch may simply need more memory than its runs do one by one.
                 traceback.print_exception(error, file=sys.stderr)
             return sum(self._step(layers, draws, [piece]) for piece, _ in ready)
+        finally:
+            self._allow_abort(allowed=False)
         took_ms = (self._clock() - began) * 1e3
         rows = sum(item.n for _, item in ready)
         if rows >= BLOCK_ROWS:

@@ -284,10 +284,11 @@ class StreamingStage(Protocol):
     """A stage that calls ``between_reads`` while a forward pass is reading weights from disk.
 
     The worker uses those calls to export the KV of earlier tokens, and to free memory, without waiting for the pass to
-    finish.
+    finish. A prefill also polls ``should_abort``. If that returns true, the step raises and is rolled back.
     """
 
     between_reads: Callable[[], None]
+    should_abort: Callable[[], bool]
 
     def trim_weights(self, size_bytes: int) -> None:
         """Keep at most ``size_bytes`` of streamed weights cached, until the next `PooledStage.limit_caches`."""

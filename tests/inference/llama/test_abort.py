@@ -1,6 +1,8 @@
-"""A run of guesses that is withdrawn while llama.cpp computes it: the pass ends there, and leaves no trace."""
+"""A pass that is aborted, because its draft tokens were withdrawn or memory is running out, leaves no trace."""
 
+import itertools
 import socket
+import sys
 import time
 
 import numpy as np
@@ -11,10 +13,14 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.chain.steps import pack_ids
 from meshd.inference.engine import Ran, Run, Sampling
 from meshd.inference.llama_engine.__main__ import load
+from meshd.inference.llama_engine.weights.from_disk import shedding
 from meshd.inference.worker import process
 from meshd.inference.worker.calls import framing, link
-from meshd.inference.worker.calls.messages import WorkerConfig
+from meshd.inference.worker.calls.messages import SetCeiling, WorkerConfig
+from meshd.models.formats.manifest import read_manifest
+from meshd.planning.live_memory import Ceiling
 from meshd.vocabulary import LayerRange
+from tests.household.models import write_chat_model
 from tests.inference.worker.counting_stage import Bench
 from tests.models.tiny_gguf import served_logits, stored, tiny_gguf
 
@@ -77,3 +83,43 @@ def test_withdrawn_draft_tokens_do_not_abort_the_other_runs_of_their_batch(tmp_p
     stage.close()
     assert "Traceback" not in capsys.readouterr().err
     assert bench.ran(wanted).batch == 2
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows sheds no weights")
+@pytest.mark.parametrize("cache", ["dense", "window", "latent", "sparse", "hybrid", "compressed"])
+def test_a_prefill_gives_way_when_memory_runs_out_and_keeps_its_bits(tmp_path, monkeypatch, capsys, cache):
+    monkeypatch.setattr(shedding, "SHEDDING_BUFFER_BYTES", 0)
+    folder = stored(write_chat_model(tmp_path / "chat.gguf", cache, layers=4, experts=8), tmp_path / "m")
+    whole = read_manifest(folder).spec.whole
+    config = WorkerConfig(str(folder), whole)
+    stage, _ = load(config, lambda _part: None)
+    bench = Bench(stage=stage, kv_budget_bytes=config.kv_budget_bytes)
+    ids = np.random.default_rng(3).integers(3, 90, 384).tolist()
+    should_abort, polls, shed = stage.should_abort, itertools.count(), set()
+
+    def prefill(session, start, end):
+        return bench.run(session, start, ids[start:end], layers=whole, prompt_len=384, sampling=Sampling(logprobs=1))
+
+    def finish(call):
+        while call not in bench.desk.replies | bench.desk.errors:
+            bench.turns()
+        return bench.ran(call).choices
+
+    def run_out_of_memory():
+        if next(polls) == 20:
+            bench.ask(SetCeiling(Ceiling(0, 0)).message())
+        shed.add(stage.shed_bytes > 0)
+        return should_abort()
+
+    finish(prefill("a", 0, 256))
+    truth = finish(prefill("a", 256, 384))
+    finish(prefill("b", 0, 256))
+    stage.should_abort = run_out_of_memory
+    call = prefill("b", 256, 384)
+    bench.turns()
+    assert shed == {False, stage.packs}
+    assert stage.shed_bytes
+    assert finish(call) == truth
+    stage.close()
+    assert "Traceback" not in capsys.readouterr().err
