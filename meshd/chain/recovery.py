@@ -565,7 +565,8 @@ class ReplacementPolicy:
             return None
         if self._memory_since is None:
             self._memory_since = now
-        awaited = [hop for hop in found.route if hop not in route and self._replicas.awaits_copy(hop)]
+        # Before its first chunk, a session has no KV cache to wait for.
+        awaited = [hop for hop in found.route if tokens and hop not in route and self._replicas.awaits_copy(hop)]
         if any(self._replicas.copies_locally(source, target) for source in route for target in awaited):
             return None
         wait_s = max(REPLICATION_WAIT_S, self._replicas.expected_s(found.route, tokens))
