@@ -38,7 +38,7 @@ def test_the_heartbeat_counts_the_operators_of_a_pass_of_many_rows(config):
     daemon, worker = socket.socketpair()
     with daemon, worker:
         process._loop(stage, loaded, link.WorkerLink(worker, vitals.snapshot), config, vitals)
-    stage.forward(WHOLE, np.arange(3, 43))
+        stage.forward(WHOLE, np.arange(3, 43))
     stage.close()
     assert vitals.snapshot().tick > 3 * len(WHOLE)
 
