@@ -38,8 +38,8 @@ _FAILED_BACKOFF_S: Final = (5.0, 300.0)
 _UNAVAILABLE_BACKOFF_S: Final = (0.5, 30.0)
 # A node that computed a wrong result while serving is not tested again for at least this long.
 _QUARANTINE_S: Final = 60.0
-# A pass outlasts an absence of this length. After a longer one, no request is waiting for that node any more.
-PASS_RETENTION_S: Final = 60.0
+# An engine stays verified through an absence of this length. After a longer one, no request is waiting for it any more.
+MAX_ABSENCE_S: Final = 60.0
 NEVER: Final = float("inf")
 
 
@@ -84,35 +84,35 @@ class VerdictBook:
     def __init__(self, me: NodeId, *, enabled: bool = True) -> None:
         self._me, self._enabled = me, enabled
         self._entries: dict[Subject, _Entry] = {}
-        # This maps each pass to its expiry time. An engine's earlier range stays while it covers the present one.
-        self._passed: dict[Subject, float] = {}
+        self._verified: set[Subject] = set()  # An engine's earlier range stays while it covers the present one.
+        self._absent: dict[Subject, float] = {}  # These count as verified again if they return before that time.
         # This holds the start time and deadline of each probe in flight.
         self._out: dict[Subject, tuple[float, float]] = {}
 
-    def observe(self, adverts: Iterable[Advert], now: float, absent: Iterable[Advert] = ()) -> None:
+    def observe(self, adverts: Iterable[Advert], now: float, absent: Iterable[Advert] = ()) -> bool:
         """Update the set of alive or suspect peers, and discard the verdicts and running probes of engines that are gone.
 
-        The ``absent`` peers may return from an outage. They are not probed meanwhile, but keep their passes for a while.
+        The ``absent`` peers may return from an outage, and have no verdict until then. Return whether a verified engine
+        has gone or returned.
         """
         present = {s: a for a in adverts if (s := subject_of(a)) is not None and s.node_id != self._me}
         for gone in self._entries.keys() - present.keys():
             del self._entries[gone]
-        self._renew_passes(present, set(filter(None, map(subject_of, absent))), now)
+        before = self._verified
+        self._track_verified(present, set(filter(None, map(subject_of, absent))), now)
         for fresh in present.keys() - self._entries.keys():
             timeout_s = PROBE_GRACE_S + probe_compute_s(fresh.layers, present[fresh].capability.layer_ms_64)
             self._entries[fresh] = _Entry(due=now, patience_s=timeout_s)
         for subject, (_, until) in list(self._out.items()):
             if subject not in self._entries or now >= until:
                 del self._out[subject]
+        return self._verified != before
 
-    def _renew_passes(self, present: Collection[Subject], absent: Collection[Subject], now: float) -> None:
-        for each, until in list(self._passed.items()):
-            if each in present or any(map(each.covers, present)):
-                self._passed[each] = NEVER
-            elif now < until and any(map(each.covers, absent)):
-                self._passed[each] = min(until, now + PASS_RETENTION_S)
-            else:
-                del self._passed[each]
+    def _track_verified(self, present: Collection[Subject], absent: Collection[Subject], now: float) -> None:
+        known = {each: until for each, until in self._absent.items() if now < until}
+        known |= dict.fromkeys(self._verified, now + MAX_ABSENCE_S)
+        self._verified = {each for each in known if each in present or any(map(each.covers, present))}
+        self._absent = {each: known[each] for each in known.keys() - self._verified if any(map(each.covers, absent))}
 
     def verdict(self, advert: Advert) -> tuple[bool | None, str]:
         """Return whether a peer has passed this node's correctness test, and the reason.
@@ -125,7 +125,7 @@ class VerdictBook:
         if not self._enabled:
             return True, "admission is off"
         entry = self._entries.get(subject) or _Entry()
-        if entry.admitted is None and any(each.covers(subject) for each in self._passed):
+        if entry.admitted is None and any(each.covers(subject) for each in self._verified):
             return True, "probed"
         return entry.admitted, entry.reason
 
@@ -152,7 +152,7 @@ class VerdictBook:
         if entry is None:
             return False
         entry.admitted, entry.reason, entry.failures, entry.misses = True, "probed", 0, 0
-        self._passed[subject] = NEVER
+        self._verified.add(subject)
         return True
 
     def failed(self, subject: Subject, reason: str, now: float) -> bool:
@@ -186,7 +186,7 @@ class VerdictBook:
         entry.admitted, entry.reason = False, reason
         entry.due = now + max(least_s, _backoff_s(_FAILED_BACKOFF_S, entry.failures))
         entry.failures += 1
-        self._passed = {each: until for each, until in self._passed.items() if not each.covers(subject)}
+        self._verified = {each for each in self._verified if not each.covers(subject)}
 
     def retry(self) -> None:
         """Immediately retry the probes that could not run, now that the cause has been resolved."""

@@ -109,7 +109,8 @@ class Prober:
                 now = trio.current_time()
                 peers = self._directory().peers
                 absent = (m.advert for m in peers if m.may_return and not m.is_here)
-                self._book.observe((m.advert for m in peers if _present(m)), now, absent)
+                if self._book.observe((m.advert for m in peers if _present(m)), now, absent):
+                    self._on_verdict()
                 digest = self._digest()
                 subject = self._book.next_probe(digest, now) if digest else None
                 if subject is not None:

@@ -8,10 +8,10 @@ from random import Random
 import pytest
 
 from meshd.election.admission.book import (
+    MAX_ABSENCE_S,
     MAX_IN_FLIGHT,
     NEVER,
     OVERDUE_S,
-    PASS_RETENTION_S,
     PROBE_GRACE_S,
     ProbeGate,
     Subject,
@@ -93,13 +93,15 @@ def test_an_engine_that_returns_from_an_outage_stays_admitted_and_is_probed_agai
     assert probe(book, 30.0) == subject_of(returned)
 
 
-def test_a_pass_does_not_outlast_a_long_absence() -> None:
+@pytest.mark.parametrize(("absence_s", "admitted"), [(MAX_ABSENCE_S - 1, True), (MAX_ABSENCE_S, None)])
+def test_an_absent_engine_has_no_verdict_and_loses_its_admission_after_a_while(absence_s, admitted) -> None:
     book = book_of(peer())
     book.passed(probe(book))
-    for now in (20.0, 40.0, 20.0 + PASS_RETENTION_S):
-        assert book.verdict(peer())[0] is True
-        book.observe([], now, absent=[peer()])
-    assert book.verdict(peer())[0] is None
+    assert book.observe([], 20.0, absent=[peer()])
+    assert not book.observe([], 40.0, absent=[peer()])
+    assert book.verdict(peer()) == (None, "not yet probed")
+    assert book.observe([peer()], 20.0 + absence_s) is bool(admitted)
+    assert book.verdict(peer())[0] is admitted
 
 
 @pytest.mark.parametrize("reject", [VerdictBook.failed, VerdictBook.quarantine])
