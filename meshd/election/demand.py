@@ -41,6 +41,7 @@ class ModelUsage:
         self.demand, self.used = Demand.KEPT, 0
         self.keep_s: float | None = None
         self.ended_at = -math.inf
+        self._room_busy_at = -math.inf  # Some node last had a request for the model at this time.
         self._asked_s: float | None = None
         self._newest = Residence()  # This is the model's most recent use anywhere in the room.
         self._idle_since = now
@@ -109,6 +110,11 @@ class ModelUsage:
         elif self._lacking_since is None:
             self._lacking_since = now
 
+    def note_room(self, demand: Demand, now: float) -> None:
+        """Record the room's demand. The model then stays recently used even if the node that had the request leaves."""
+        if demand >= Demand.BUSY:
+            self._room_busy_at = now
+
     def ended(self, keep_s: float | None, now: float) -> None:
         """Record that a request has ended. ``keep_s`` is its keep-alive, if it has one."""
         self.ended_at, self._asked_s, self._busy_until = now, keep_s, now + BUSY_S
@@ -146,7 +152,8 @@ class ModelUsage:
         elif self.dormant or self.left_s(default_s, now) <= 0.0:
             self.demand = Demand.EXPIRED
         else:
-            self.demand = Demand.RECENT if now - self.ended_at < RECENT_S else Demand.KEPT
+            is_recent = now - max(self.ended_at, self._room_busy_at) < RECENT_S
+            self.demand = Demand.RECENT if is_recent else Demand.KEPT
 
     def _active(self, now: float) -> Demand | None:
         if waits := [since for since in (*self.waiting, self._lacking_since) if since is not None]:

@@ -2,7 +2,7 @@
 
 import math
 
-from meshd.election.demand import SWITCH_S, EvictionProtection, ModelUsage
+from meshd.election.demand import RECENT_S, SWITCH_S, EvictionProtection, ModelUsage
 from meshd.vocabulary import Demand
 
 
@@ -37,4 +37,13 @@ def test_a_model_is_not_called_busy_for_long_while_another_waits():
         usage = ModelUsage(0.0)
         usage.ended(None, 1.0)
         usage.update([], 0, math.inf, 1.5, rival=rival)
+        assert usage.demand is demand
+
+
+def test_a_model_stays_recently_used_for_a_minute_after_its_entry_node_has_left():
+    usage = ModelUsage(0.0)
+    usage.note_room(Demand.BUSY, 100.0)
+    for now, demand in ((101.0, Demand.RECENT), (100.0 + RECENT_S, Demand.KEPT)):
+        usage.note_room(usage.demand, now)
+        usage.update([], 0, math.inf, now, rival=False)
         assert usage.demand is demand

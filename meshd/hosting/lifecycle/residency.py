@@ -258,6 +258,8 @@ class ResidencyService:
             if host.usage.asked and _has_arrived(host):
                 host.usage.served(now)
             host.usage.note_layers(now, lacking=self._lacks_layers(host))
+            if model := self._layout.model(host.digest):
+                host.usage.note_room(model.demand, now)
             others = [each for digest, each in known if digest == host.digest]
             host.usage.update(others, clock, self._keep_s, now, rival=bool(waiting - {host.digest}))
             clock = max(clock, host.usage.used)
