@@ -15,6 +15,7 @@ carries out the node's own part. A room with one model follows the same steps, b
    or a longer context. For a longer context, it also takes free memory beside them. While it is in use, no other
    model gains a surplus replica that would shorten that context.
 7. If one node alone holds the default model, another node loads a shard beside its own models, and so keeps a spare.
+   That outranks a longer context.
 
 `assign` partitions the layers in every step, but ranges that are already on disk are kept unless a new partition is
 better by the margin. A shard is never evicted during its time slice (``pinned_by_turn``). A model that needs its memory
@@ -60,8 +61,12 @@ def plan(layout: Layout, settings: ElectionSettings) -> Layout:
     default = next((model for model in covered if model.position == 0), None)
     if default is None:
         return goal
-    goal = _add_default_shards(_extend_default_context(goal, layout, default, settings), default, settings)
-    return _protect_default(goal, layout, default, settings)
+    extended = _add_default_shards(_extend_default_context(goal, layout, default, settings), default, settings)
+    if protected := _protect_default(extended, layout, default, settings):
+        return protected
+    # Of a model's two replicas only one can make way, so protection may need the one that was to go for context.
+    unextended = extended.changed(adding=(goal.parts - extended.parts) & layout.parts)
+    return _protect_default(unextended, layout, default, settings) or extended
 
 
 def layout_if_requested(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout | None:
@@ -301,11 +306,11 @@ def _add_default_shards(goal: Layout, default: PlannedModel, settings: ElectionS
     return goal
 
 
-def _protect_default(goal: Layout, before: Layout, default: PlannedModel, settings: ElectionSettings) -> Layout:
+def _protect_default(goal: Layout, before: Layout, default: PlannedModel, settings: ElectionSettings) -> Layout | None:
     """Give a second node a shard of the default model, because a node keeps spares only beside layers of their model.
 
     Surplus replicas make way if necessary. The step waits until nothing else loads, because a whole replica may become
-    possible, which the shard would then block.
+    possible, which the shard would then block. Return None if such a shard is needed, but fits on no node.
     """
     holders = {part.node for part in goal.parts if part.digest == default.digest}
     if len(holders) > 1 or settings.target_replicas < 2:
@@ -314,7 +319,7 @@ def _protect_default(goal: Layout, before: Layout, default: PlannedModel, settin
         rest = goal.changed(without=_yielding_to_default(goal, before, default, frozenset([node])) if evicts else ())
         if after := _with_harmless_shard(rest, default, node, settings):
             return after if all(part.serving for part in rest.parts) else goal
-    return goal
+    return None
 
 
 def _with_harmless_shard(

@@ -304,6 +304,24 @@ def test_a_surplus_replica_makes_way_for_that_shard_and_stays_away():
     assert plan(kept, S) == plan(goal, S) == goal
 
 
+@pytest.mark.parametrize(("can_spare", "holder"), [("b", "a"), ("", "b")])
+def test_that_shard_outranks_a_longer_context(can_spare, holder):
+    chat = spec()
+    weights_mb = chat.weight_bytes(chat.whole) // MB
+    devices = {"a": RoomDevice("a", 2 * weights_mb, 1.0), "b": RoomDevice("b", weights_mb, 1.0)}
+    default = PlannedModel(
+        "chat", 30, frozenset("ab"), Footprint(chat), devices=devices, can_spare=frozenset(can_spare)
+    )
+    side_mb = weights_mb // 2
+    part = ModelPart("a", "chat", chat.whole, chat.weight_bytes(chat.whole), serving=True)
+    capacities = [weights_mb + side_mb + 1, side_mb]
+    layout = room(capacities, [default, model(side_mb, position=1)], part, whole("a", side_mb), whole("b", side_mb))
+    goal = plan(layout, S)
+    assert [part.node for part in goal.parts if part.digest == str(side_mb)] == [holder]
+    assert ("chat" in goal.of_node("b")) == bool(can_spare)
+    assert plan(goal, S) == goal
+
+
 def test_that_shard_hardly_shortens_another_model_s_context():
     devices = {node: RoomDevice(node, mb, 1.0) for node, mb in (("a", 400), ("b", 600))}
     default = model(300, devices=devices, can_spare=frozenset("b"))
