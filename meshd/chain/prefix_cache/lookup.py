@@ -304,11 +304,11 @@ class StateLookup:
         if self._hops.hop(opening.session, layers) is not None:
             stages += spares_of(directory, info.spec.digest, layers)
         self._slow_until = {node: until for node, until in self._slow_until.items() if now < until}
+        skipped = () if self._is_failover(opening) else self._slow_until
         peers = {
             member.node_id: member
             for member in stages
-            if compatible(directory.me and directory.me.running(layers), member)
-            and (member.node_id not in self._slow_until or self._is_failover(opening))
+            if compatible(directory.me and directory.me.running(layers), member) and member.node_id not in skipped
             if wanted.answered or member.advert.offer.arith == info.arith
         }
         computing_s = info.prefill_s_per_token(layers) * (wanted.end - have)
