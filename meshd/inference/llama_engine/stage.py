@@ -104,7 +104,7 @@ class LlamaStage:
     block_rows = PASS_ROWS
     # The stage calls this during long computations to show that it is not stuck (`worker.stage.ProgressReporter`).
     on_progress: Callable[[], None] = staticmethod(lambda: None)
-    # The stage calls this between reads of weights from disk (`worker.stage.StreamingStage`).
+    # The stage calls this between reads of weights from disk (`worker.stage.InterruptibleStage`).
     between_reads: Callable[[], None] = staticmethod(lambda: None)
     should_abort: Callable[[], bool] = staticmethod(lambda: False)
     # The stage calls this before it raises `ExactnessLost`.
@@ -350,7 +350,7 @@ class LlamaStage:
         self._fit_weights()
 
     def trim_weights(self, size_bytes: int) -> None:
-        """Shrink the cache of streamed weights (`worker.stage.StreamingStage`)."""
+        """Shrink the cache of streamed weights (`worker.stage.InterruptibleStage`)."""
         if self.disk is not None:
             self.disk.cache.trim(size_bytes)
 

@@ -2,7 +2,8 @@
 
 The loop owns the runs in progress, and connects `scheduler.py` (ordering), `kv/` (memory) and the stage (computation).
 All engines share it. The synthetic test model runs it inside the daemon, so it must not import numpy (see
-`stage.RowCodec`). `run_ahead.py` uses the idle time between tokens, and `drafting.py` runs the model's draft head.
+`stage.RowCodec`). `run_ahead.py` uses the idle time between tokens, `drafting.py` runs the model's draft head, and
+`memory_limits.py` applies the daemon's limits.
 
 Invariants: every call gets exactly one reply, which is a result or an error. A bad run never fails its batch, because
 each run is retried alone if a batched step raises. A cancelled run is dropped before the next tick. If it holds only
@@ -24,9 +25,8 @@ from typing import Protocol, cast
 
 from msgspec import structs
 
-from meshd import system
 from meshd.errors import BadFrame, BadTensor, Busy, ContextLengthExceeded, NeedRows, PeerError, RangeNotHeld
-from meshd.inference.engine import Choice, Opening, PoolResize, Ran, Restore, Run, StorePiece, max_logit_rows
+from meshd.inference.engine import Choice, Opening, Ran, Restore, Run, StorePiece, max_logit_rows
 from meshd.inference.images import cut_before
 from meshd.inference.prefix import usable_tokens
 from meshd.inference.worker.calls import messages
@@ -34,15 +34,17 @@ from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, to_
 from meshd.inference.worker.copying_stage import CopyingStage
 from meshd.inference.worker.drafting import HeadDrafting
 from meshd.inference.worker.kv import replication
-from meshd.inference.worker.kv.ledger import KvLedger, Use
+from meshd.inference.worker.kv.ledger import KvLedger
 from meshd.inference.worker.kv.prefix_cache import LastRow
 from meshd.inference.worker.kv.sessions import Sessions
+from meshd.inference.worker.memory_limits import MemoryLimits, PassAborted
 from meshd.inference.worker.run_ahead import RunAhead
 from meshd.inference.worker.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
 from meshd.inference.worker.sleep import SLEEP_AFTER_S, RetainedKv
 from meshd.inference.worker.stage import (
     Array,
     DraftingStage,
+    InterruptibleStage,
     Item,
     OffloadingStage,
     PairingStage,
@@ -50,22 +52,16 @@ from meshd.inference.worker.stage import (
     RowCodec,
     Sampler,
     Stage,
-    StreamingStage,
 )
-from meshd.inference.worker.state import MarkableState, State, most_tokens
+from meshd.inference.worker.state import MarkableState, State
 from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Message
-from meshd.planning.live_memory import Ceiling
 from meshd.vocabulary import LayerRange
 
-# Free heap memory is returned to the OS when the KV memory in use drops by more than this.
-_TRIM_BYTES = 32 << 20
 _IDLE_POLL_S = 0.25  # An idle loop wakes at this interval, so that its liveness counter advances.
 _EWMA_WEIGHT = 0.3  # The newest prefill chunk has this weight in the moving average of speed.
 # For a prefill of at least this many tokens, a pipeline stage grows its KV pool in advance.
 _LONG_PREFILL_TOKENS = 1024
-# Heartbeats list this many recent KV pool resizes, because the daemon reads them only once a second.
-_REPORTED_RESIZES = 16
 # At most this many stateless calls (`Embed`, `Forward` and `LmHead`) may be queued.
 _MAX_STATELESS = 16
 # A stateless call may have at most this many tokens, if the model's context length is unknown.
@@ -159,24 +155,14 @@ class Loop:
             )
         )
         self._window = BatchWindow()  # The window decides how long to wait for more decode steps.
-        self._most_bytes = 0  # This is the peak session memory since the last heap trim.
         # Runs in progress are keyed by call id. Steps that are computed before being requested have negative ids.
         self._runs: dict[int, _Running] = {}
         self._stateless: deque[WorkerCall] = deque()  # These queued calls have no session.
         self._facts = (config.digest, stage.arith)  # A cached prefix must match this model and arithmetic.
-        pool = self._pool = stage if isinstance(stage, PooledStage) else None
-        self._limit = messages.LimitCaches(None)
-        self._ceiling: Ceiling | None = None  # This one covers the draft head too, unlike the ledger's.
-        self._is_ceiling_pending = False  # It arrived during a pass, and the ledger does not have it yet.
-        self._aborted_for: Ceiling | None = None  # The running pass is being aborted in order to follow this ceiling.
-        self._may_abort = False  # A step is running that could be rolled back at no further cost.
-        self._head_bytes = 0  # The draft head takes this much of the KV memory.
+        pool = stage if isinstance(stage, PooledStage) else None
         # The prefix cache is disabled if the stage's states cannot be truncated to a prefix.
         cache_limit = config.prefix_bytes if stage.packs or stage.checkpoints else 0
         self._ledger = KvLedger(config.kv_budget_bytes, cache_limit=cache_limit, pool=pool, borrows=config.from_disk)
-        if pool is not None:
-            pool.before_growth = self._before_growth
-            pool.after_resize = self._after_resize
         self._sessions: Sessions[State] = Sessions(self._ledger, new=stage.state, ttl_s=config.prefix_ttl_s)
         self._ahead = RunAhead(stage, self._sessions, allowed=may_run_ahead, withdraw=self._withdraw)
         self._copies: replication.WorkerReplication | None = None
@@ -185,9 +171,10 @@ class Loop:
             self._copies = replication.WorkerReplication(
                 cast(CopyingStage, stage), self._sessions, config, blocks=blocks, file=file, on_progress=vitals.advance
             )
-        if isinstance(stage, StreamingStage):
+        self.memory = MemoryLimits(stage, self._ledger, self._sessions, vitals, head=self._head, copies=self._copies)
+        if isinstance(stage, InterruptibleStage):
             stage.between_reads = partial(self._between_reads, stage)
-            stage.should_abort = partial(self._should_abort, stage)
+            stage.should_abort = partial(self._poll_in_prefill, stage)
         if kept is not None:
             self._resume(kept)
 
@@ -196,7 +183,7 @@ class Loop:
         self._listen()
         self.expire()
         if self._head is not None:
-            self._follow_ceiling(self._ceiling)
+            self.memory.divide_ceiling(self._clock(), is_busy=self.busy)
         self.work()
 
     @property
@@ -220,7 +207,7 @@ class Loop:
     @property
     def kept(self) -> RetainedKv:
         """The memory limits and replicated KV that the worker retains while it sleeps with its stage unloaded."""
-        kept = RetainedKv(self._ledger.budget_bytes, self._limit)
+        kept = RetainedKv(self._ledger.budget_bytes, self.memory.cache_limit)
         if self._copies is not None:
             kept.file = self._copies.file
             kept.blocks = self._copies.store.blocks
@@ -231,7 +218,7 @@ class Loop:
         """Restore the cache limits and replicated KV that the worker retained while it slept."""
         if self._copies is not None:
             self._copies.store.adopt(kept.copies)
-        self._limit_caches(kept.limit)
+        self.memory.limit_caches(kept.limit)
 
     def receive(self, arrivals: Sequence[WorkerCall | Withdrawn]) -> None:
         """Queue the calls that need computation, and reply to the others at once."""
@@ -254,46 +241,19 @@ class Loop:
         """Return how many seconds to wait for more decode steps before starting the next batch."""
         return self._window.wait_s(self._clock(), self._batcher.decoding) if self._runs else 0.0
 
-    def _between_reads(self, stage: StreamingStage) -> None:
+    def _between_reads(self, stage: InterruptibleStage) -> None:
         self.export_within_pass()
         if self._from_disk:
-            self._trim_within_pass(stage)
+            self._take_ceilings(stage)
 
-    def _allow_abort(self, *, allowed: bool) -> None:
-        self._may_abort, self._aborted_for = allowed, None
+    def _poll_in_prefill(self, stage: InterruptibleStage) -> bool:
+        """Take the new ceilings, and return whether the running pass must be aborted to follow them."""
+        self._take_ceilings(stage)
+        return self.memory.is_aborting
 
-    def _should_abort(self, stage: StreamingStage) -> bool:
-        """Return whether the machine is running out of memory that this worker could free, but not within a pass."""
-        self._trim_within_pass(stage)
-        ceiling, pool = self._ceiling, self._pool
-        if not (self._may_abort and self._is_ceiling_pending and ceiling and pool):
-            return False
-        can_free = self._ledger.evictable_bytes > 0 or pool.shed_bytes < pool.sheddable_bytes
-        if can_free and ceiling.session_bytes < self._vitals.resident:
-            self._aborted_for = ceiling
-        return self._aborted_for is not None
-
-    def _free_after_abort(self, ceiling: Ceiling) -> bool:
-        """Free memory for an aborted pass, and return whether there was any.
-
-        Weights are shed for the caches' margin too, so that the pass has time to finish when it runs again.
-        """
-        before_bytes = self._vitals.resident
-        self._apply_ceiling(Ceiling(ceiling.cache_bytes, ceiling.cache_bytes))
-        self._report(0)
-        self._vitals.publish()
-        return self._vitals.resident < before_bytes
-
-    def _trim_within_pass(self, stage: StreamingStage) -> None:
-        """Free cached weights for a new ceiling, because other programs cannot wait for the end of a slow pass.
-
-        The pass uses all other memory, so that follows the ceiling afterwards.
-        """
+    def _take_ceilings(self, stage: InterruptibleStage) -> None:
         for call in self._answers.take_early(lambda message: message.kind == messages.SetCeiling.KIND):
-            self._ceiling = messages.SetCeiling.read_untrusted(call.message).ceiling
-            self._is_ceiling_pending = True
-            stage.trim_weights(self._ceiling.cache_bytes - self._resident_bytes_without_weights())
-            self._report_resident()
+            self.memory.set_ceiling_within_pass(messages.SetCeiling.read_untrusted(call.message).ceiling, stage)
             self._vitals.publish()
             self._answers.reply(call.number)
 
@@ -309,22 +269,6 @@ class Loop:
     def expire(self) -> None:
         """Remove expired sessions and cached prefixes."""
         self._sessions.expire(self._clock(), {running.run.session for running in self._runs.values()})
-
-    def resize(self, kv_bytes: int) -> int:
-        """Change the KV budget, which also covers the draft head, and return its capacity in tokens."""
-        if self._head is not None:
-            self._head_bytes = kv_bytes - self._head.fit(kv_bytes, self._hold)
-        kv_bytes -= self._head_bytes
-        self._ledger.budget_bytes = kv_bytes
-        self._ledger.settle()  # Evict first, so that the pools can shrink.
-        tokens = self._hold(kv_bytes)
-        self._sessions.measure()
-        self._ledger.settle()
-        return tokens
-
-    def _hold(self, kv_bytes: int) -> int:
-        self._stage.resize_kv(kv_bytes)
-        return most_tokens(self._stage.state(self._stage.layers), kv_bytes)
 
     def work(self) -> None:
         """Compute one batch, and reply to the calls that it completes."""
@@ -343,9 +287,8 @@ class Loop:
         # weights.
         if tokens and self._from_disk and self._copies is not None:
             self._copies.store.drop_restored()
-        if self._is_ceiling_pending:
-            self._is_ceiling_pending = False
-            self._apply_ceiling(self._ceiling)
+        if self.memory.is_ceiling_pending:
+            self.memory.follow_ceiling(self._clock(), is_busy=self.busy)
         self._report(tokens)
 
     def _listen(self) -> None:
@@ -388,67 +331,24 @@ class Loop:
         if not self._sessions and self._stage.rest():
             while self._ledger.evict_cached():  # The stage has invalidated all cached states.
                 pass
-        if self._copies and self._copies.file:
-            self._copies.file.trim()
-        if self._pool and self._pool.shed_bytes:  # The weights may have been loaded again.
-            self._ledger.settle()
+        self.memory.release_idle()
         self._report_gpus()
-        used_bytes = self._ledger.total(Use.SESSION)
-        if used_bytes < self._most_bytes:
-            system.trim_heap()
-        self._most_bytes = used_bytes
 
     def _report(self, tokens: int) -> None:
         vitals = self._vitals
         vitals.tick += 1
         vitals.queue = len(self._batcher) + len(self._stateless) + self._answers.waiting
         vitals.sessions = len(self._sessions)
-        vitals.kv_used = self._ledger.total(Use.SESSION)
-        self._most_bytes = max(self._most_bytes, vitals.kv_used)
-        vitals.kv_total = self._ledger.budget_bytes
-        held_bytes = self._ledger.held_bytes
-        # Return freed memory to the OS now, because another engine on this node may allocate it immediately.
-        if held_bytes < vitals.kv_held - _TRIM_BYTES:
-            system.trim_heap()
-        if held_bytes != vitals.kv_held:  # Counting the pool's blocks is too slow for every token.
-            vitals.overcharged = self._ledger.overcharged_bytes(self._sessions.unfilled_bytes)
-        vitals.kv_held = held_bytes
-        vitals.kv_kept = self._ledger.kept_bytes
-        vitals.shed = self._pool.shed_bytes if self._pool else 0
-        vitals.forced_shed = min(vitals.shed, self._ledger.forced_shed_bytes)
-        self._report_resident()
-        if self._copies and (file := self._copies.file):
-            vitals.spilled = file.size_bytes
-            vitals.spill_warning = file.warning
+        self.memory.report()
         vitals.evicted = self._sessions.evicted
         vitals.draft_warning = self._head.warning if self._head else ""
         vitals.generated(tokens)
         self._report_gpus()
 
-    def _report_resident(self) -> None:
-        weights_bytes = self._pool.extra_weights_bytes if self._pool else 0
-        self._vitals.resident = self._resident_bytes_without_weights() + weights_bytes
-        self._vitals.evictable = self._ledger.evictable_bytes + max(0, weights_bytes)
-
-    def _resident_bytes_without_weights(self) -> int:
-        head_bytes = self._head.resident_bytes if self._head else 0
-        return self._ledger.held_bytes - self._sessions.unfilled_bytes + head_bytes
-
     def _report_gpus(self) -> None:
         if self._gpus is not None:
             self._vitals.placement = self._gpus.placement
             self._vitals.gpu_warning = self._gpus.warning
-
-    def _before_growth(self) -> None:
-        """Free the memory that the stage is about to take."""
-        self._ledger.fit_stage()
-        if self._copies and self._copies.file and self._copies.file.unwritten_bytes:
-            # Blocks take their memory one by one, but a pool of cells takes all at once.
-            is_paged = self._pool is not None and not self._pool.reserved_bytes
-            self._copies.release_memory(self._sessions.unfilled_bytes if is_paged else 0)
-
-    def _after_resize(self, resize: PoolResize) -> None:
-        self._vitals.resizes = (*self._vitals.resizes, resize)[-_REPORTED_RESIZES:]
 
     # --- incoming calls -----------------------------------------------------------------------------------------------
 
@@ -612,39 +512,20 @@ class Loop:
         """Apply one of the `_ADJUSTMENTS`, and return its reply if it has one."""
         match message.kind:
             case messages.ResizeKv.KIND:
-                return messages.Positions(self.resize(messages.ResizeKv.read_untrusted(message).kv_bytes)).message()
+                tokens = self.memory.resize(messages.ResizeKv.read_untrusted(message).kv_bytes)
+                return messages.Positions(tokens).message()
             case messages.LimitCaches.KIND:
-                self._limit_caches(messages.LimitCaches.read_untrusted(message))
+                self.memory.limit_caches(messages.LimitCaches.read_untrusted(message))
                 self._report(0)
                 self._vitals.publish()
             case messages.SetCeiling.KIND:
-                self._ceiling = messages.SetCeiling.read_untrusted(message).ceiling
-                self._apply_ceiling(self._ceiling)
+                self.memory.ceiling = messages.SetCeiling.read_untrusted(message).ceiling
+                self.memory.follow_ceiling(self._clock(), is_busy=self.busy)
                 self._report(0)
                 self._vitals.publish()
             case _:
                 self._stands_by = messages.StandBy.read_untrusted(message).standing
         return None
-
-    def _apply_ceiling(self, ceiling: Ceiling | None) -> None:
-        self._follow_ceiling(ceiling)
-        self._ledger.settle()
-        if self._copies is not None:
-            self._copies.release_memory(self._sessions.unfilled_bytes)
-
-    def _follow_ceiling(self, ceiling: Ceiling | None) -> None:
-        """Divide the memory that the machine leaves this worker between the draft head and the KV ledger."""
-        if ceiling is None:
-            return
-
-        def make_space(head_bytes: int) -> None:
-            self._ledger.ceiling = ceiling.less(head_bytes)
-            self._ledger.settle()
-
-        if self._head is not None:
-            spare = ceiling.less(self._ledger.sessions_bytes)
-            self._head.follow(spare, self._clock(), is_idle=not (self.busy or self._sessions), make_space=make_space)
-        self._ledger.ceiling = ceiling.less(self._head.resident_bytes if self._head else 0)
 
     def _copy(self, call: WorkerCall, kept: replication.WorkerReplication) -> None:
         if call.message.kind == Restore.KIND:
@@ -654,16 +535,6 @@ class Loop:
         # it.
         if self._from_disk and call.message.kind == StorePiece.KIND:
             self._ledger.settle()
-
-    def _limit_caches(self, limit: messages.LimitCaches) -> None:
-        """Apply a limit, and return once the memory beyond it has been released."""
-        self._limit = limit
-        self._ledger.limit_bytes = None if limit.space_bytes is None else limit.space_bytes - self._head_bytes
-        self._ledger.sheds = limit.sheds
-        self._ledger.keeps_chats = not self._from_disk and (limit.spares_serve or not limit.sheds)
-        self._ledger.settle()
-        if self._copies is not None:
-            self._copies.release_memory()
 
     def _boundary(self, call: WorkerCall) -> None:
         ask = messages.ReadBoundary.read_untrusted(call.message)
@@ -712,13 +583,15 @@ class Loop:
             return 0
         self._ledger.settle()
         began = self._clock()
-        self._allow_abort(allowed=may_abort and self._stage.packs)
         try:
-            outputs = self._stage.step(layers, [item for _, item in ready], logits=draws)
+            with self.memory.abortable() if may_abort and self._stage.packs else nullcontext():
+                outputs = self._stage.step(layers, [item for _, item in ready], logits=draws)
+        except PassAborted as aborted:
+            has_freed = self.memory.free_after_abort(aborted, self._clock())
+            self._report(0)
+            self._vitals.publish()
+            return self._step(layers, draws, [piece for piece, _ in ready], may_abort=has_freed)
         except Exception as error:  # noqa: BLE001  # Each run is retried alone, so only the bad one fails.
-            if self._aborted_for is not None:
-                has_freed = self._free_after_abort(self._aborted_for)
-                return self._step(layers, draws, [piece for piece, _ in ready], may_abort=has_freed)
             if len(ready) == 1:
                 piece, item = ready[0]
                 if not (item.unwanted and item.unwanted()):
@@ -727,8 +600,6 @@ class Loop:
             if not isinstance(error, Busy):  # A batch may simply need more memory than its runs do one by one.
                 traceback.print_exception(error, file=sys.stderr)
             return sum(self._step(layers, draws, [piece]) for piece, _ in ready)
-        finally:
-            self._allow_abort(allowed=False)
         took_ms = (self._clock() - began) * 1e3
         rows = sum(item.n for _, item in ready)
         if rows >= BLOCK_ROWS:

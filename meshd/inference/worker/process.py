@@ -260,7 +260,7 @@ def _loop(
         sampler=sampling.LogitSampler(Path(config.folder), stage.vocab_size, scan),
     )
     if config.draft_head_leaves:  # `resize` loads the draft head if it fits in the budget.
-        return loop, loop.resize(config.kv_budget_bytes)
+        return loop, loop.memory.resize(config.kv_budget_bytes)
     return loop, most_tokens(stage.state(config.layers), config.kv_budget_bytes)
 
 

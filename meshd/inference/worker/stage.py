@@ -280,11 +280,11 @@ class ProgressReporter(Protocol):
 
 
 @runtime_checkable
-class StreamingStage(Protocol):
-    """A stage that calls ``between_reads`` while a forward pass is reading weights from disk.
+class InterruptibleStage(Protocol):
+    """A stage that lets the worker export KV and free memory in the middle of a slow forward pass.
 
-    The worker uses those calls to export the KV of earlier tokens, and to free memory, without waiting for the pass to
-    finish. A prefill also polls ``should_abort``. If that returns true, the step raises and is rolled back.
+    It calls ``between_reads`` while it reads weights from disk. A prefill also polls ``should_abort``. If that returns
+    true, the step raises and is rolled back.
     """
 
     between_reads: Callable[[], None]

@@ -122,4 +122,6 @@ def test_a_prefill_gives_way_when_memory_runs_out_and_keeps_its_bits(tmp_path, m
     assert stage.shed_bytes
     assert finish(call) == truth
     stage.close()
-    assert "Traceback" not in capsys.readouterr().err
+    log = capsys.readouterr().err
+    assert "Traceback" not in log
+    assert log.count("a prefill pass is repeated") == stage.packs
