@@ -13,7 +13,7 @@ carries out the node's own part. A room with one model follows the same steps, b
 5. Devices that still hold nothing get extra replicas. Leftover memory on other devices becomes KV cache.
 6. The default model outranks models that are in no greater demand. It evicts their surplus replicas to gain a replica
    or a longer context. For a longer context, it also takes free memory beside them. While it is in use, no other
-   model gains a surplus replica that would shorten that context.
+   model gains a surplus replica that would shorten that context, or any on its nodes during a failover.
 7. If one node alone holds the default model, another node loads a shard beside its own models, and so keeps a spare.
    That outranks a longer context.
 
@@ -58,6 +58,8 @@ def plan(layout: Layout, settings: ElectionSettings) -> Layout:
             layout = _recut(layout, model, {*layout.movable(model), *(layout.parts - before.parts)}, settings)
     covered = [model for model in wanted if model.replicas(layout.parts)]
     goal = _strengthen(_replicate(layout, covered, settings), covered, settings)
+    for model in wanted:
+        goal = goal.changed(without=_surplus_in_failover(goal, layout, model))
     default = next((model for model in covered if model.position == 0), None)
     if default is None:
         return goal
@@ -254,6 +256,17 @@ def _resumed(
         if each.node_id in nodes and (layers := model.stored.get(each.node_id)) and fits(sizes, each, layers, settings)
     }
     return _adding(layout, model, footprint, back)
+
+
+def _surplus_in_failover(goal: Layout, before: Layout, model: PlannedModel) -> list[ModelPart]:
+    """Return the surplus replicas that the plan adds beside a default model whose requests lack some layers in memory.
+
+    Its spares need that memory. The model's planned context does not show this, because it ignores spares.
+    """
+    if model.position or model.demand < Demand.RECENT or model.replicas(p for p in before.parts if p.serving):
+        return []
+    holders = frozenset(part.node for part in before.parts if part.digest == model.digest and part.serving)
+    return _new_surplus(goal, before, model, holders)
 
 
 def _extend_default_context(goal: Layout, before: Layout, default: PlannedModel, settings: ElectionSettings) -> Layout:

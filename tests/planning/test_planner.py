@@ -269,6 +269,16 @@ def test_a_device_with_another_model_takes_back_its_shard_only_for_a_longer_cont
     assert plan(goal, S) == goal
 
 
+@pytest.mark.parametrize("lost", ["suspect", "dead"])
+@pytest.mark.parametrize(("demand", "side_replicas"), [(Demand.BUSY, 1), (Demand.KEPT, 2)])
+def test_no_surplus_replica_is_loaded_beside_the_default_model_during_its_failover(lost, demand, side_replicas):
+    shards = [ModelPart("a", "12", LayerRange(0, 6), 6 * MB, serving=True)]
+    shards += [ModelPart("c", "12", LayerRange(6, 12), 6 * MB)] * (lost == "suspect")
+    side = model(3, position=1)
+    goal = plan(room([9, 3], [model(12, demand), side], whole("b", 3), *shards), S)
+    assert side.replicas(goal.parts) == side_replicas
+
+
 def lone_default(*others, can_spare="b", **more):
     """Return a room in which node "a" holds the default model, and the smaller node "b" does not."""
     return room(
