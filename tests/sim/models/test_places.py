@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from meshd.election.admission.book import MAX_ABSENCE_S
 from meshd.election.admission.probe_server import ProbeServer
 from tests.sim.models.rooms import names_on_route
 from tests.sim.models.spared import SPARES, A, answer_during, halves, spared
@@ -101,6 +102,7 @@ def test_the_first_request_after_coming_home_waits_for_admission_but_only_once(m
         ways = [way for each in holders for way in ((each.name, laptop.name), (laptop.name, each.name))]
         with script.net.silence(ways):
             await script.until(lambda: all(peer.admitted is None for peer in peers()), 120.0)
+            await trio.sleep(MAX_ABSENCE_S)
             monkeypatch.setattr(ProbeServer, "serve", serve_slowly)
         await script.until(lambda: all(peer.state == "alive" for peer in peers()), 60.0)
         route = (await script.ask(laptop, A)).route
