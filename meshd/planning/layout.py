@@ -49,7 +49,8 @@ class PlannedModel:
     - ``dedicated`` prevents eviction. It is set if the model is served by an older node that cannot request a reload.
     - ``stored`` gives the layers that each node last held, and ``resuming`` lists the nodes that served those layers
       until a recent restart.
-    - ``can_spare`` lists the nodes without layers that would keep spares beside a shard.
+    - ``can_spare`` lists the nodes without layers that would keep spares beside a shard, and ``has_spares`` those that
+      keep some.
     """
 
     digest: str
@@ -66,6 +67,7 @@ class PlannedModel:
     resuming: frozenset[NodeId] = frozenset()
     overflows: bool = False  # If this is true, layers that do not fit in memory may run from disk.
     can_spare: frozenset[NodeId] = frozenset()
+    has_spares: frozenset[NodeId] = frozenset()
 
     @property
     def resumed_share(self) -> float:
@@ -187,6 +189,7 @@ def _model(digest: str, members: list[Member], footprint: Footprint | None) -> P
         resuming=frozenset(node for node, residence in known.items() if residence.resuming),
         overflows=any(m.advert.offer.overflows for m in members),
         can_spare=frozenset(m.node_id for m in members if m.advert.offer.can_spare),
+        has_spares=frozenset(m.node_id for m in members if m.advert.offer.spares),
     )
 
 

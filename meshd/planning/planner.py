@@ -13,7 +13,7 @@ carries out the node's own part. A room with one model follows the same steps, b
 5. Devices that still hold nothing get extra replicas. Leftover memory on other devices becomes KV cache.
 6. The default model outranks models that are in no greater demand. It evicts their surplus replicas to gain a replica
    or a longer context. For a longer context, it also takes free memory beside them. While it is in use, no other
-   model gains a surplus replica that would shorten that context, or any on its nodes during a failover.
+   model gains a surplus replica that would shorten that context, or any beside its spares during a failover.
 7. If one node alone holds the default model, another node loads a shard beside its own models, and so keeps a spare.
    That outranks a longer context.
 
@@ -259,24 +259,31 @@ def _resumed(
 
 
 def _surplus_in_failover(goal: Layout, before: Layout, model: PlannedModel) -> list[ModelPart]:
-    """Return the surplus replicas that the plan adds beside a default model whose requests lack some layers in memory.
+    """Return the surplus replicas that the plan adds beside the spares of a default model that has lost some layers.
 
-    Its spares need that memory. The model's planned context does not show this, because it ignores spares.
+    Its requests need that memory. The model's planned context does not show this, because it ignores spares.
     """
     if model.position or model.demand < Demand.RECENT or model.replicas(p for p in before.parts if p.serving):
         return []
-    holders = frozenset(part.node for part in before.parts if part.digest == model.digest and part.serving)
-    return _new_surplus(goal, before, model, holders)
+    return _new_surplus(goal, before, model, model.has_spares)
 
 
 def _extend_default_context(goal: Layout, before: Layout, default: PlannedModel, settings: ElectionSettings) -> Layout:
     """Lengthen the default model's context by evicting other models' surplus replicas from its nodes.
 
-    Nothing is evicted unless the gain exceeds `settings.margin`.
+    Nothing is evicted unless the gain exceeds `settings.margin`. Of two replicas, older releases evict only the one on the
+    node with more free memory. That choice comes first, so that a mixed room does not lose both.
     """
-    nodes = frozenset(part.node for part in goal.parts if part.digest == default.digest)
-    leaving = _yielding_to_default(goal, before, default, nodes)
-    return _longer(goal.changed(without=leaving), goal, default, settings) if leaving else goal
+    shards = [part for part in goal.parts if part.digest == default.digest]
+    leaving = _yielding_to_default(goal, before, default, frozenset(part.node for part in shards))
+    if not leaving:
+        return goal
+    if (usual := _longer(goal.changed(without=leaving), goal, default, settings)) is not goal:
+        return usual
+    rest = goal
+    for part in sorted(shards, key=lambda part: (goal.free_bytes.get(part.node, 0), part)):
+        rest = rest.changed(without=_yielding_to_default(rest, before, default, frozenset([part.node])))
+    return _longer(rest, goal, default, settings)
 
 
 def _yielding_to_default(
@@ -308,14 +315,15 @@ def _new_surplus(goal: Layout, before: Layout, default: PlannedModel, nodes: fro
 def _add_default_shards(goal: Layout, default: PlannedModel, settings: ElectionSettings) -> Layout:
     """Give nodes that hold only other models their former shard of the default model, if that lengthens its context.
 
-    Otherwise a device that restarts would not take back a shard that a smaller device holds too. Older releases lack this
-    step. It comes last and evicts nothing, so they agree on the rest of the plan.
+    A device that has just restarted takes it back in any case, because the room still advertises the context that it had.
+    Older releases lack this step. It evicts nothing, so they agree on the rest of the plan.
     """
     if (footprint := default.footprint) is None:
         return goal
     holders = {part.node for part in goal.parts if part.digest == default.digest}
     for node in sorted((default.nodes - holders) & default.stored.keys()):
-        goal = _longer(_resumed(goal, default, footprint, {node}, settings), goal, default, settings)
+        resumed = _resumed(goal, default, footprint, {node}, settings)
+        goal = resumed if node in default.resuming else _longer(resumed, goal, default, settings)
     return goal
 
 

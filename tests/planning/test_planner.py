@@ -255,11 +255,12 @@ def ranges(layout):
     return {part.node: (part.layers.start, part.layers.end) for part in layout.parts}
 
 
-@pytest.mark.parametrize(("other_mb", "is_taken"), [(200, True), (300, False)])
-def test_a_device_with_another_model_takes_back_its_shard_only_for_a_longer_context(other_mb, is_taken):
+@pytest.mark.parametrize(("other_mb", "restarted", "is_taken"), [(200, "", True), (300, "", False), (300, "a", True)])
+def test_a_device_with_another_model_takes_back_its_shard_for_context_or_after_a_restart(other_mb, restarted, is_taken):
     chat, first = spec(), LayerRange(0, 15)
     devices = {node: RoomDevice(node, mb, 1.0) for node, mb in (("a", 280), ("b", other_mb), ("c", 300))}
     default = PlannedModel("chat", 30, frozenset("abc"), Footprint(chat), devices=devices, stored={"a": first})
+    default = replace(default, resuming=frozenset(restarted))
     small = model(2, nodes="a", devices=devices, position=1)
     shards = (("b", first), ("c", LayerRange(15, 30)))
     parts = [ModelPart(node, "chat", layers, chat.weight_bytes(layers), serving=True) for node, layers in shards]
@@ -269,13 +270,25 @@ def test_a_device_with_another_model_takes_back_its_shard_only_for_a_longer_cont
     assert plan(goal, S) == goal
 
 
+def test_of_two_replicas_the_one_that_limits_the_default_model_s_context_makes_way():
+    chat = spec()
+    devices = {"a": RoomDevice("a", 500, 1.0), "b": RoomDevice("b", 280, 1.0)}
+    models = [PlannedModel("chat", 30, frozenset("ab"), Footprint(chat), devices=devices), model(60, position=1)]
+    shards = (("a", LayerRange(0, 15)), ("b", LayerRange(15, 30)))
+    parts = [ModelPart(node, "chat", layers, chat.weight_bytes(layers), serving=True) for node, layers in shards]
+    layout = room([each.budget(S) // MB for each in devices.values()], models, *parts, whole("a", 60), whole("b", 60))
+    goal = plan(layout, S)
+    assert layout.parts - goal.parts == {whole("b", 60)}
+    assert plan(goal, S) == goal
+
+
 @pytest.mark.parametrize("lost", ["suspect", "dead"])
 @pytest.mark.parametrize(("demand", "side_replicas"), [(Demand.BUSY, 1), (Demand.KEPT, 2)])
 def test_no_surplus_replica_is_loaded_beside_the_default_model_during_its_failover(lost, demand, side_replicas):
     shards = [ModelPart("a", "12", LayerRange(0, 6), 6 * MB, serving=True)]
     shards += [ModelPart("c", "12", LayerRange(6, 12), 6 * MB)] * (lost == "suspect")
     side = model(3, position=1)
-    goal = plan(room([9, 3], [model(12, demand), side], whole("b", 3), *shards), S)
+    goal = plan(room([9, 3], [model(12, demand, has_spares=frozenset("a")), side], whole("b", 3), *shards), S)
     assert side.replicas(goal.parts) == side_replicas
 
 

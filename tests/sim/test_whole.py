@@ -132,7 +132,7 @@ def test_a_household_that_lost_or_recomputed_a_chat(seed: int) -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("seed", [90, 98, 101, 119, 155, 165, 168, 185, 188, 199])
+@pytest.mark.parametrize("seed", [90, 98, 101, 119, 155, 165, 168, 185, 188, 199, 311])
 def test_more_households_that_lost_or_recomputed_a_chat(seed: int) -> None:
     assert all(row["faults"] for row in _run(seed, 1, *HOUSEHOLD))
 
