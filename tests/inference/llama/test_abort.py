@@ -17,11 +17,14 @@ from meshd.inference.llama_engine.weights.from_disk import shedding
 from meshd.inference.worker import process
 from meshd.inference.worker.calls import framing, link
 from meshd.inference.worker.calls.messages import SetCeiling, WorkerConfig
+from meshd.models.download.pull import pull
 from meshd.models.formats.manifest import read_manifest
+from meshd.models.storage.store import ModelStore
 from meshd.planning.live_memory import Ceiling
 from meshd.vocabulary import LayerRange
 from tests.household.models import write_chat_model
 from tests.inference.worker.counting_stage import Bench
+from tests.models.real_shapes import write_narrow
 from tests.models.tiny_gguf import served_logits, stored, tiny_gguf
 
 pytestmark = pytest.mark.gguf
@@ -125,3 +128,36 @@ def test_a_prefill_gives_way_when_memory_runs_out_and_keeps_its_bits(tmp_path, m
     log = capsys.readouterr().err
     assert "Traceback" not in log
     assert log.count("a prefill pass is repeated") == stage.packs
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows sheds no weights")
+def test_a_repeated_prefill_keeps_its_bits_when_the_draft_head_gives_way_too(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(shedding, "SHEDDING_BUFFER_BYTES", 0)
+    source = write_narrow("glm-5.2", tmp_path / "chat.gguf", 4, head=True)
+    model = pull(str(source), ModelStore.under(tmp_path / "state"), quantised=True)
+    config = WorkerConfig(str(model.path), model.spec.whole, draft_head_leaves=256)
+    stage, _ = load(config, lambda _part: None)
+    bench = Bench(stage=stage, kv_budget_bytes=config.kv_budget_bytes, draft_head_leaves=256)
+    bench.loop.memory.resize(config.kv_budget_bytes)
+    ids = np.random.default_rng(3).integers(3, 90, 128).tolist()
+    should_abort, polls = stage.should_abort, itertools.count()
+
+    def prefill(session):
+        call = bench.run(session, 0, ids, layers=model.spec.whole, sampling=Sampling(logprobs=1), drafts=1)
+        while call not in bench.desk.replies | bench.desk.errors:
+            bench.turns()
+        return bench.ran(call)
+
+    def run_out_of_memory():
+        if next(polls) == 20:
+            bench.ask(SetCeiling(Ceiling(0, 0)).message())
+        return should_abort()
+
+    before = prefill("a")
+    stage.should_abort = run_out_of_memory
+    after = prefill("b")
+    stage.close()
+    assert before.drafts
+    assert (after.choices, after.drafts) == (before.choices, ())
+    assert "a prefill pass is repeated" in capsys.readouterr().err
