@@ -49,8 +49,8 @@ class PlannedModel:
     - ``dedicated`` prevents eviction. It is set if the model is served by an older node that cannot request a reload.
     - ``stored`` gives the layers that each node last held, and ``resuming`` lists the nodes that served those layers
       until a recent restart.
-    - ``can_spare`` lists the nodes without layers that would keep spares beside a shard, and ``has_spares`` those that
-      keep some.
+    - ``can_spare`` lists the nodes without layers that would keep spares beside a shard. ``has_spares`` lists those that
+      keep some, and ``cannot_spare`` those that report why they lack a needed one.
     """
 
     digest: str
@@ -68,6 +68,7 @@ class PlannedModel:
     overflows: bool = False  # If this is true, layers that do not fit in memory may run from disk.
     can_spare: frozenset[NodeId] = frozenset()
     has_spares: frozenset[NodeId] = frozenset()
+    cannot_spare: frozenset[NodeId] = frozenset()
 
     @property
     def resumed_share(self) -> float:
@@ -190,6 +191,7 @@ def _model(digest: str, members: list[Member], footprint: Footprint | None) -> P
         overflows=any(m.advert.offer.overflows for m in members),
         can_spare=frozenset(m.node_id for m in members if m.advert.offer.can_spare),
         has_spares=frozenset(m.node_id for m in members if m.advert.offer.spares),
+        cannot_spare=frozenset(m.node_id for m in members if m.advert.offer.no_spare),
     )
 
 

@@ -14,8 +14,8 @@ carries out the node's own part. A room with one model follows the same steps, b
 6. The default model outranks models that are in no greater demand. It evicts their surplus replicas to gain a replica
    or a longer context. For a longer context, it also takes free memory beside them. While it is in use, no other
    model gains a surplus replica that would shorten that context, or any beside its spares during a failover.
-7. If one node alone holds the default model, another node loads a shard beside its own models, and so keeps a spare.
-   That outranks a longer context.
+7. If no other holder of the default model can stand in for some node, another node loads a shard beside its own models,
+   and so keeps a spare. That outranks a longer context.
 
 `assign` partitions the layers in every step, but ranges that are already on disk are kept unless a new partition is
 better by the margin. A shard is never evicted during its time slice (``pinned_by_turn``). A model that needs its memory
@@ -328,19 +328,28 @@ def _add_default_shards(goal: Layout, default: PlannedModel, settings: ElectionS
 
 
 def _protect_default(goal: Layout, before: Layout, default: PlannedModel, settings: ElectionSettings) -> Layout | None:
-    """Give a second node a shard of the default model, because a node keeps spares only beside layers of their model.
+    """Give another node a shard of the default model, because a node keeps spares only beside layers of their model.
 
     Surplus replicas make way if necessary. The step waits until nothing else loads, because a whole replica may become
     possible, which the shard would then block. Return None if such a shard is needed, but fits on no node.
     """
     holders = {part.node for part in goal.parts if part.digest == default.digest}
-    if len(holders) > 1 or settings.target_replicas < 2:
+    if _is_protected(goal, default) or settings.target_replicas < 2:
         return goal
     for evicts, node in product((False, True), sorted((default.can_spare & default.nodes) - holders)):
         rest = goal.changed(without=_yielding_to_default(goal, before, default, frozenset([node])) if evicts else ())
         if after := _with_harmless_shard(rest, default, node, settings):
             return after if all(part.serving for part in rest.parts) else goal
     return None
+
+
+def _is_protected(layout: Layout, model: PlannedModel) -> bool:
+    """Return whether, after the loss of any one node, the others have all layers or one of them can keep spares."""
+    shards = {part for part in layout.parts if part.digest == model.digest}
+    return all(
+        model.replicas(rest) or any(part.node not in model.cannot_spare for part in rest)
+        for rest in (shards - {lost} for lost in shards)
+    )
 
 
 def _with_harmless_shard(

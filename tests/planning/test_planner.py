@@ -319,6 +319,19 @@ def test_no_shard_is_loaded_for_a_spare(layout, changes):
     assert plan(layout, replace(S, **changes)) == layout
 
 
+@pytest.mark.parametrize(
+    ("layers", "cannot_spare", "is_loaded"),
+    [(LayerRange(9, 12), "c", True), (LayerRange(9, 12), "a", False), (LayerRange(0, 12), "ac", False)],
+)
+def test_a_holder_that_cannot_keep_a_needed_spare_is_no_protection(layers, cannot_spare, is_loaded):
+    default = model(12, can_spare=frozenset("b"), cannot_spare=frozenset(cannot_spare))
+    other = ModelPart("c", "12", layers, len(layers) * MB, serving=True)
+    layout = room([12, 10, len(layers)], [default, model(3, position=1)], whole("a", 12), whole("b", 3), other)
+    goal = plan(layout, S)
+    assert ("12" in goal.of_node("b")) == is_loaded
+    assert plan(goal, S) == goal
+
+
 def test_a_surplus_replica_makes_way_for_that_shard_and_stays_away():
     models = [model(12, can_spare=frozenset("b")), model(3, position=1)]
     kept = room([15, 3], models, whole("a", 12), whole("a", 3))
