@@ -81,10 +81,15 @@ class LongScript(WifiScript):
         self.room.note(device.name, "has a frozen engine")
         engine, health = device.engine, device.engine.health()
         with mock.patch.object(engine.worker, "deliver"), mock.patch.object(engine, "health", return_value=health):
-            await trio.sleep(3.0)
+            with trio.move_on_after(3.0):
+                await engine.closed()
             engine.health.return_value = replace(health, frozen=True)
-            await trio.sleep(HEARTBEAT_TIMEOUT_S - 3.0)
-        await self.crash_engine(device)
+            with trio.move_on_after(HEARTBEAT_TIMEOUT_S - 3.0):
+                await engine.closed()
+        if device.engine is engine:
+            await self.crash_engine(device)
+        else:  # The daemon has unloaded the engine, whose callers must learn of that.
+            engine.worker.deliver()
 
     async def _fault(self) -> None:
         """Inject one fault, during and after which further chats begin."""
