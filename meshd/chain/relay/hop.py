@@ -489,6 +489,7 @@ class HopSession:
             return []
         if may_restore and not have and not self._is_restored_again:
             self.restorable_tokens, self._is_restored_again = self.final, True
+            self._want = None
         self._held.lost(have)
         if self._filling is not None:
             self._fills.clear()

@@ -4,7 +4,7 @@ import pytest
 from msgspec import structs
 
 from meshd.chain.effects import SwapOut, TakeOver
-from meshd.chain.messages import End, LossReason, Lost, Need, Open
+from meshd.chain.messages import End, Fill, LossReason, Lost, Need, Open
 from meshd.chain.prefix_cache.thresholds import WAIT_TOKENS
 from meshd.chain.relay.hops import CachedPrefix, HeldLayers, Missing, RunFailed
 from meshd.chain.steps import pack_ids
@@ -119,3 +119,13 @@ def test_an_evicted_chat_is_looked_for_on_its_standbys_once():
     job = compute(table.settle(restore, CachedPrefix(LONG.n), 0.0))
     ((_, need),) = sent(table.settle(job, Missing(0), 0.0))
     assert (need.have, need.upto) == (0, LONG.n)
+
+
+def test_a_chat_that_is_found_evicted_during_a_replay_is_restored():
+    table = hops()
+    table.is_swappable = lambda _holder: True
+    table.settle(compute(table.receive(LONG, A, 0.0)), Ran(), 0.0)
+    ((_, need),) = sent(table.receive(changed(LONG, seq=2, start=LONG.n + 2, n=1), A, 0.0))
+    replay = compute(table.receive(Fill(SESSION, need.attempt, need.seq, MIDDLE, LONG.n, 2, b""), A, 0.0))
+    (restore,) = table.settle(replay, Missing(0), 0.0)
+    assert isinstance(restore, TakeOver)
