@@ -173,6 +173,10 @@ class _SessionHops:
         return any(hop.computing for hop in self.hops.values())
 
     @property
+    def is_restoring(self) -> bool:
+        return any(hop.takes_over for hop in self.hops.values())
+
+    @property
     def has_rows(self) -> bool:
         return any(each.final for each in self.begun.values()) or any(hop.have for hop in self.hops.values())
 
@@ -652,6 +656,7 @@ class HopTable:
 
         If an abandoned or lower-priority session can be evicted, it is retried. Otherwise it waits or fails. A long
         session is swapped out first even if it seems abandoned, because a brief outage on its route looks the same.
+        A running restore ends first, because it may use up the replicated cache that it reads.
         """
         state = self._sessions[job.session]
         waiting = {run.session for run in self._queue if run is not self._queue.trying}
@@ -663,6 +668,9 @@ class HopTable:
         victim = silent = next(iter(self._longest_silent(now, beside=state)), None)
         if not (silent or self._can_wait_its_turn(job, holders)):
             victim = self._preemption_victim(job.session, state.rank, holders)
+        if victim and victim not in waiting and self._sessions[victim].is_restoring:
+            self._queue.add(job, state.rank)
+            return []
         if victim and self._needs_swap_out(self._sessions[victim]):
             self._queue.add(job, state.rank)
             return self._swap_out(victim)

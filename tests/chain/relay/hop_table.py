@@ -12,8 +12,8 @@ from meshd.vocabulary import LayerRange, NodeId
 from tests.chain.steps import B
 
 
-def hops() -> HopTable:
-    table = HopTable(B)
+def hops(**limits: int) -> HopTable:
+    table = HopTable(B, **limits)
     table.held = HeldLayers("d", LayerRange(2, 10), 7)
     return table
 

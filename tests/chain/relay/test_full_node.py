@@ -62,12 +62,24 @@ def test_every_hop_of_a_preempted_chat_gives_the_same_advice():
 
 
 def test_a_chat_that_is_preempted_before_its_restore_still_has_its_state_there():
-    table = hops()
+    table = hops(max_sessions=1)
     table.copied = lambda _session, _layers: LONG.n
     (restore,) = table.receive(changed(LONG, start=LONG.n, n=1), A, 0.0)
     assert isinstance(restore, TakeOver)
     table.copied = lambda _session, _layers: 0
-    assert reports(table.settle(compute(table.receive(OLDER, A, 0.0)), FULL, 0.0)) == {(True, True)}
+    assert reports(table.receive(OLDER, A, 0.0)) == {(True, True)}
+
+
+def test_a_running_restore_ends_before_its_chat_is_swapped_out():
+    table = hops()
+    table.is_swappable = lambda holder: holder.final > 0
+    table.copied = lambda session, _layers: LONG.n * (session == SESSION)
+    (restore,) = table.receive(changed(LONG, start=LONG.n, n=1), A, 0.0)
+    older = compute(table.receive(OLDER, A, 0.0))
+    assert table.settle(older, FULL, 0.0) == []
+    table.settle(restore, CachedPrefix(LONG.n), 0.0)
+    assert table.tick(0.1) == [older]
+    assert table.settle(older, FULL, 0.1) == [SwapOut(SESSION)]
 
 
 def test_a_refusal_is_retried_if_another_session_has_ended_meanwhile():
