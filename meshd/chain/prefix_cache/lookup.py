@@ -5,7 +5,7 @@ A hop searches these sources in order, and each extends the prefix found so far:
 1. its engine's prefix cache;
 2. its running sessions and the state replicated to it;
 3. its disk (`disk_cache.py`);
-4. local state with different shard boundaries, as when the other stages of a split route have failed;
+4. local state with different shard boundaries, as when the other stages of a split route have failed, or in a spare;
 5. other replicas of its layers, if computing the rest would take at least `thresholds.FETCH_S` (`fetch.py`). A failover
    also asks their spares, which may have been too small to resume the chat themselves.
 """
@@ -17,6 +17,7 @@ import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
+from itertools import product
 from typing import Final, NamedTuple
 
 import trio
@@ -41,6 +42,7 @@ from meshd.eventlog import EventLog
 from meshd.inference.engine import BeginCopy, Computed, Engine, Export, Opening, Reserve, Restore, StorePiece
 from meshd.inference.misses import NO_MEMORY
 from meshd.inference.schedule import same_ids
+from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Stream
 from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
 
@@ -66,8 +68,9 @@ _Send = Callable[[bytes], Awaitable[bool]]
 
 
 class _Source(NamedTuple):
-    """KV state that an engine can export up to position ``end``. ``session`` and ``running`` are as in `Export`."""
+    """KV state that ``engine`` can export up to position ``end``. ``session`` and ``running`` are as in `Export`."""
 
+    engine: Engine
     end: int = 0
     session: SessionId | None = None
     running: bool = False
@@ -82,6 +85,7 @@ class StateLookup:
         log: EventLog,
         links: Links,
         *,
+        served: ServedModel,
         hops: HopTable,
         standby: Standby,
         disk: DiskCache | None,
@@ -92,6 +96,7 @@ class StateLookup:
         self.prompts = Catalog()  # This indexes finished sessions, which may be in the engine's prefix cache.
         self._roster, self._links, self._hops, self._standby = roster, links, hops, standby
         self._limit, self._settings, self._counters = limit, settings, counters
+        self._served = served
         self._log = log
         self._disk = disk
         self._slow_until: dict[NodeId, float] = {}
@@ -292,9 +297,16 @@ class StateLookup:
         return found
 
     def _own_parts(self, engine: Engine, layers: LayerRange, wanted: Transcript) -> list[KvLocation]:
-        """Return this node's matching KV state that is stored under different shard boundaries."""
+        """Return this node's matching KV state that is stored under different shard boundaries, or in a spare."""
         own = self.places(engine, Locate(engine.info.spec.digest, wanted))
-        return [place for place in states_of({self._roster.self_id: own}) if place.layers != layers]
+        is_spared = any(spare.info.layers.covers(layers) for spare in self._other_spares(engine))
+        places = states_of({self._roster.self_id: own})
+        return [place for place in places if place.layers != layers or (place.copied and is_spared)]
+
+    def _other_spares(self, engine: Engine) -> list[Engine]:
+        """Return the other spares on this node whose replicated KV caches ``engine`` can read."""
+        layout = engine.info.layout
+        return [spare for spare in self._served.spares.values() if spare is not engine and spare.info.layout == layout]
 
     async def _peers_parts(self, engine: Engine, opening: Opening, wanted: Transcript, have: int) -> list[KvLocation]:
         """Return the matching KV state on the other replicas of a session's layers, and in a failover on spares too."""
@@ -451,22 +463,27 @@ class StateLookup:
         floating-point arithmetic is sent, because the receiver assumes that.
         """
         wanted_end = max(ask.start + 1, min(ask.end, self._computed_here(engine, ask.transcript)[ask.layers]))
-        best = _Source()
+        best = _Source(engine)
         for find in (self._longest_replicated, self._in_temporary_session, self._longest_running):
             if best.end < wanted_end and (found := await find(engine, ask)).end > best.end:
                 best = found
-        await _send_state(engine, ask, best, send, most_bytes)
+        await _send_state(ask, best, send, most_bytes)
 
     async def _longest_replicated(self, engine: Engine, ask: FetchState) -> _Source:
-        """Return the replicated KV cache that has the most of the requested state."""
-        best = _Source()
-        for have, found in self._exact_matches(engine, self._standby.catalog.values(), ask, ask.part):
+        """Return the replicated KV cache that has the most of the requested state.
+
+        A node that has loaded the layers of its spare still has their earlier replicated caches in that spare.
+        """
+        best = _Source(engine)
+        holders = [engine, *(spare for spare in self._other_spares(engine) if spare.info.layers.covers(ask.part))]
+        records = self._exact_matches(engine, self._standby.catalog.values(), ask, ask.part)
+        for (have, found), holder in product(records, holders):
             most = min(have, ask.end)
             if (
                 most > best.end
-                and (held := await replicated_position(engine, found.session, ask.part, most)) > best.end
+                and (held := await replicated_position(holder, found.session, ask.part, most)) > best.end
             ):
-                best = _Source(held, found.session)
+                best = _Source(holder, held, found.session)
         return best
 
     async def _in_temporary_session(self, engine: Engine, ask: FetchState) -> _Source:
@@ -474,14 +491,14 @@ class StateLookup:
         opening = self._with_partial_block_reuse(engine, ask.transcript.opening(ask.session, ask.layers, 0))
         kept = await self._open_here(engine, opening, ask.transcript, adopt=False)
         kept = await self._load(engine, opening, ask.transcript, kept, lambda: None)
-        return _Source(0 if kept.foreign else await _resumable(engine, ask.session, ask, kept.have))
+        return _Source(engine, 0 if kept.foreign else await _resumable(engine, ask.session, ask, kept.have))
 
     async def _longest_running(self, engine: Engine, ask: FetchState) -> _Source:
         """Return the running session that has the most of the requested state."""
         running = (one for one in self._running(engine) if ask.layers in one.parts)
         for have, found in self._exact_matches(engine, running, ask, ask.layers)[:1]:
-            return _Source(await _resumable(engine, found.session, ask, have), found.session, running=True)
-        return _Source()
+            return _Source(engine, await _resumable(engine, found.session, ask, have), found.session, running=True)
+        return _Source(engine)
 
     def _exact_matches(
         self, engine: Engine, holdings: Iterable[CopyRecord], ask: FetchState, layers: LayerRange
@@ -497,9 +514,9 @@ async def _resumable(engine: Engine, session: SessionId, ask: FetchState, have: 
     return await snapshot_position(engine, session, ask.layers, end) if end and engine.info.snapshot_bytes else end
 
 
-async def _send_state(engine: Engine, ask: FetchState, source: _Source, send: _Send, most_bytes: int) -> None:
+async def _send_state(ask: FetchState, source: _Source, send: _Send, most_bytes: int) -> None:
     """Send the requested state, as far as ``source`` has it."""
-    at, size = ask.start, _PIECE_BYTES[0]
+    engine, at, size = source.engine, ask.start, _PIECE_BYTES[0]
     while at < source.end:
         rows = Export(ask.session, ask.layers, ask.part, at, source.end, size, source.session, source.running)
         made = await engine.export(rows)

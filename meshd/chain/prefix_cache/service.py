@@ -57,6 +57,7 @@ class ReuseService:
             roster,
             log,
             links,
+            served=served,
             hops=chain.hops,
             standby=copies.standby,
             disk=disk,
