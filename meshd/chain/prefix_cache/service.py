@@ -133,6 +133,8 @@ class ReuseService:
             hop.transcript.extend(holding.transcript)
         prompt = self._prompt_to_find(ask.session, ask.layers)
         self._interrupt_background_work(engine, prompt)
+        if hop is not None:
+            await self._copies.gather(engine, hop, ask.end)
         if self._in_own_copy(ask.session, ask.layers) >= min(ask.end, prompt.end):
             restored = await self._restore_copy(engine, ask, CachedPrefix(0))
             if restored.have or not prompt.end:

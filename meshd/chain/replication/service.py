@@ -11,6 +11,7 @@ import trio
 
 from meshd.background_policy import Activity
 from meshd.chain.context import context_after_failure
+from meshd.chain.effects import IdleStage
 from meshd.chain.relay.hop import HopSession
 from meshd.chain.relay.hops import KvHolder
 from meshd.chain.replication.catalog import CopyRecord
@@ -18,7 +19,7 @@ from meshd.chain.replication.messages import CopyOffer
 from meshd.chain.replication.placement import compatible
 from meshd.chain.replication.sender import PIECE_BYTES, PROTECTED_LAG_TOKENS, CopySender
 from meshd.chain.replication.settings import CopySettings
-from meshd.chain.replication.snapshots import export_snapshot
+from meshd.chain.replication.snapshots import export_snapshot, replicated_position
 from meshd.chain.replication.standby import Standby
 from meshd.chain.service import ChainService
 from meshd.directory import Directory, Roster
@@ -26,6 +27,7 @@ from meshd.errors import BadTensor, DeadlineExceeded, MeshdError, NotReady, Rang
 from meshd.eventlog import EventLog
 from meshd.inference.engine import Engine, Export, Ran, Run, StorePiece
 from meshd.inference.served import ServedModel
+from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Links, Message, Stream
 from meshd.vocabulary import Hop, LayerRange, NodeId, SessionId
 
@@ -219,6 +221,26 @@ class CopyService:
                     break
             await self._copy_across([old, *self._served.spares.values()], new)
 
+    async def gather(self, engine: Engine, hop: HopSession, end: int) -> None:
+        """Copy a hop's KV cache up to ``end`` from this node's spares into ``engine``, which has loaded their layers.
+
+        This is for a request that has waited for that load, and so has had no steps that would trigger a copy.
+        """
+        for spare in list(self._served.spares.values()):
+            part = spare.info.layers.within(hop.layers)
+            if part is None or engine.info.from_disk or spare.info.layout != engine.info.layout:
+                continue
+            stage = Hop(self._roster.self_id, part, spare.info.generation)
+            stages = (each for each in self._hops.holders(hop.session) if each.stage.generation == stage.generation)
+            running = next((each for each in stages if each.final and each.layers.covers(part)), None)
+            try:
+                final = running.final if running else await replicated_position(spare, hop.session, part, end)
+                if final and final > await replicated_position(engine, hop.session, part, end):
+                    saved = IdleStage(hop.session, part, stage, hop.transcript, final)
+                    await self._copy_part(spare, engine, running or saved, part, is_saved=running is None)
+            except MeshdError as error:
+                self._report_failed_copy(hop, error)
+
     async def _copy_into_memory(self) -> None:
         """Keep copying KV state from this node's disk-backed spares to its in-memory engine.
 
@@ -264,8 +286,12 @@ class CopyService:
             self._log.emit("copy_failed", level="warning", session=hop.session, reason=error.message)
         self._uncopied = (self._uncopied | {hop.session}) & running
 
-    async def _copy_part(self, old: Engine, new: Engine, hop: KvHolder, part: LayerRange) -> None:
+    async def _copy_part(
+        self, old: Engine, new: Engine, hop: KvHolder, part: LayerRange, *, is_saved: bool = False
+    ) -> None:
+        """Replicate part of a hop's KV cache to ``new``. If it ``is_saved``, ``old`` has only a replicated cache of it."""
         offer, final = CopyOffer(hop.session, part, hop.transcript), hop.final
+        source = hop.session if is_saved else None
         async with self.standby.writing(new, self._roster.self_id, old.info.arith, offer) as holding:
             if old.info.snapshot_bytes:
                 final = await export_snapshot(
@@ -274,7 +300,9 @@ class CopyService:
                     hop.layers,
                     part,
                     lambda data, at: new.store(StorePiece(hop.session, part, at, data)),
+                    position=final if is_saved else MAX_POSITION,
+                    source=source,
                 )
             while (have := holding.parts[part]) < final:
-                made = await old.export(Export(hop.session, hop.layers, part, have, final, PIECE_BYTES[1]))
+                made = await old.export(Export(hop.session, hop.layers, part, have, final, PIECE_BYTES[1], source))
                 holding.parts[part] = await new.store(StorePiece(hop.session, part, have, made.piece))
