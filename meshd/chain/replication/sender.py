@@ -180,6 +180,7 @@ class _CachedHop:
     # This maps each standby and its epoch (which changes on a restart) to the number of transfer attempts left. The
     # number is set to 0 once the standby has all the state.
     tries_left: dict[tuple[Hop, int], int]
+    received_by: set[tuple[Hop, int]]  # These standbys have all the state. Others may have run out of attempts.
     is_urgent: bool = True  # Replication that is not urgent waits until the node is idle.
 
     def is_continued_by(self, later: Transcript) -> bool:
@@ -235,8 +236,10 @@ class CopySender:
         turns = [each for each in self._cached if each.is_continued_by(holder.transcript)]
         preferred = turns[-1].replicated.preferred if turns else ()
         chosen = standbys(self._roster.directory, holder.session, holder.layers, current=preferred, avoid=())
-        sent = (each.end for each in turns if all(each.tries_left.get(self._with_epoch(hop)) == 0 for hop in chosen))
-        return max(0, holder.final - max(sent, default=0)) if chosen else 0
+        sent = (each.end for each in turns if each.received_by.issuperset(map(self._with_epoch, chosen)))
+        swapped_out = self._stored.get(holder.session)
+        have = max(holder.final, swapped_out.have(holder.layers) if swapped_out else 0)
+        return max(0, have - max(sent, default=0)) if chosen else 0
 
     def why_unprotected(self, hop: HopSession) -> str:
         """Return why a failure of this node would cost a running hop its KV cache, or "" if it would not."""
@@ -490,7 +493,8 @@ class CopySender:
         whole = [
             self._with_epoch(standby) for standby, feed in one.feeds.items() if self._is_fully_replicated(one, feed)
         ]
-        cached = _CachedHop(one, hop.reusable, trio.current_time() + self._settings.keep_s, dict.fromkeys(whole, 0))
+        until = trio.current_time() + self._settings.keep_s
+        cached = _CachedHop(one, hop.reusable, until, dict.fromkeys(whole, 0), set(whole))
         cached.is_urgent = not any(known.shared(other.transcript) >= cached.end for other in self._hops)
         self._cached.append(cached)
         self._rounds.wake()
@@ -552,6 +556,7 @@ class CopySender:
                 if self._reopened is not one.hop:  # The transfer was interrupted by a request.
                     return
                 cached.tries_left |= {run: 0 if run[0] in whole else left - 1 for run, left in lacking.items()}
+                cached.received_by |= {run for run in lacking if run[0] in whole}
             cached.is_urgent = False
         finally:
             self._close_export_session()
