@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Final
 
 import trio
@@ -71,6 +72,10 @@ class ModelKv:
     def kv_bytes_from_disk(self, layers: LayerRange) -> int:
         """Return the KV budget for an engine that is about to run ``layers`` from disk."""
         return self._shared.budget_of(SpareUse(layers), (), 1)
+
+    def tokens_from_disk(self, kv_bytes: int, ranges: Sequence[LayerRange]) -> int:
+        """Return the longest session that spares of ``ranges`` hold in ``kv_bytes``, while no layers are in memory."""
+        return replace(self._shared, kv_bytes=kv_bytes, own=None, own_cost=None, sheddable_bytes=0).tokens_with(ranges)
 
     def failover_bytes(self, tokens: int) -> int:
         """Return the bytes that this node needs to hold a replicated KV cache of ``tokens`` tokens and resume it.

@@ -38,6 +38,13 @@ def test_the_forecast_counts_the_weights_that_stay_in_memory(kept_mb, dense, rou
         assert memory.missed_share(FRONT) == pytest.approx(share, abs=0.01)
 
 
+def test_spares_share_the_budget_while_the_node_reloads():
+    memory = ModelKv(SPEC, ServedModel(LocalModel(SPEC)))
+    kv_bytes = kv_bytes_for(SPEC, FRONT, 2000)
+    assert 1900 < memory.tokens_from_disk(kv_bytes, [FRONT]) <= 2100
+    assert 800 < memory.tokens_from_disk(kv_bytes, [FRONT, BACK]) <= 1050
+
+
 def run(session, layers, tokens):
     return Run(session, layers, 0, tokens, 1, tokens, bytes(4 * tokens))
 

@@ -25,6 +25,7 @@ from meshd.chain.replication.settings import CopySettings
 from meshd.chain.request import Finished, GenerationRequest, Observation, Observed, Started, Tokens
 from meshd.chain.routing.planner import Planner
 from meshd.chain.service import ChainService
+from meshd.chain.steps import RESERVE_TOKENS
 from meshd.chain.vision.service import VisionService
 from meshd.config import Config
 from meshd.directory import Directory, Roster
@@ -329,10 +330,10 @@ class ModelHost:
         """Return the sessions that may need more than ``tokens`` on this node, now or after a failover."""
         return self.chain.hops.longer_than(tokens) | self.copies.standby.longer_than(tokens)
 
-    def _long_sessions(self) -> frozenset[SessionId]:
-        """Return the running sessions that have a long KV cache here, which may be their own or a replicated one.
+    def _long_sessions(self, fitting_tokens: int) -> frozenset[SessionId]:
+        """Return the running sessions whose KV cache here, their own or a replicated one, outgrows ``fitting_tokens``.
 
-        The result is empty if the room has no route, or if some session needs a longer one.
+        Short sessions do not count. The result is empty if the room has no route, or if some session needs a longer one.
         """
         route_tokens = self._route_tokens()
         if not route_tokens or self._has_session_beyond(route_tokens):
@@ -340,7 +341,8 @@ class ModelHost:
         replicated = (each for each in self.copies.standby.catalog.values() if each.writers)
         lengths = [(each.session, each.transcript.end) for each in replicated]
         lengths += [(hop.session, hop.final) for hop in self._running_hops() if not hop.stage.from_disk]
-        return frozenset(session for session, tokens in lengths if tokens > PROTECTED_LAG_TOKENS)
+        longest = max(PROTECTED_LAG_TOKENS, fitting_tokens - RESERVE_TOKENS)
+        return frozenset(session for session, tokens in lengths if tokens > longest)
 
     def _has_session_beyond(self, tokens: int) -> bool:
         return any(hop.reserved > tokens for hop in self._running_hops())

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -201,9 +201,16 @@ class NodeMemory:
         holders = [replica for replica in self._replicas if replica.in_memory]
         return dict(zip(holders, self._grants(more_bytes).kv_bytes, strict=True))
 
+    def kv_bytes_with(self, replica: Replica, layers: LayerRange) -> int:
+        """Return the KV budget that a replica would have if it replaced its layers with ``layers``."""
+        others = [ModelUse(each.footprint, each.in_memory) for each in self._replicas if each is not replica]
+        return self._divided([ModelUse(replica.footprint, [layers]), *others]).kv_bytes[0]
+
     def _grants(self, more_bytes: int = 0) -> MemoryGrants:
         """Return how the node's memory would be divided if draft models borrowed ``more_bytes`` more."""
-        models = [ModelUse(replica.footprint, replica.in_memory) for replica in self._replicas]
+        return self._divided([ModelUse(each.footprint, each.in_memory) for each in self._replicas], more_bytes)
+
+    def _divided(self, models: Sequence[ModelUse], more_bytes: int = 0) -> MemoryGrants:
         workspace_bytes = sum(
             each.workspace_bytes for each in self._replicas if each.in_memory and each.placement.offer
         )
@@ -274,7 +281,7 @@ class Replica:
 
     The current engine, and any range that the node is about to load, are published in ``served``. ``busy`` returns
     whether requests are using the layers, and ``longer_than`` returns the sessions that may exceed a number of tokens.
-    ``sessions_at_risk`` returns `Surroundings.at_risk`.
+    ``sessions_at_risk`` returns `Surroundings.at_risk`, given the KV budget of the next layers.
     """
 
     def __init__(
@@ -291,7 +298,7 @@ class Replica:
         disk: DiskBudget,
         busy: Callable[[], bool],
         longer_than: Callable[[int], set[SessionId]],
-        sessions_at_risk: Callable[[], frozenset[SessionId]],
+        sessions_at_risk: Callable[[int], frozenset[SessionId]],
     ) -> None:
         self._longer_than = longer_than
         self._sessions_at_risk = sessions_at_risk
@@ -546,8 +553,14 @@ class Replica:
             self._disk.confined_to,
             aside=is_unneeded and not has_whole_model,
             standalone=is_unneeded and has_whole_model,
-            at_risk=self._sessions_at_risk() if self.state is ReplicaState.MOVING else frozenset(),
+            at_risk=self._at_risk(),
         )
+
+    def _at_risk(self) -> frozenset[SessionId]:
+        taking = self._elector.taking if self._elector else None
+        if taking is None or self.state is not ReplicaState.MOVING:
+            return frozenset()
+        return self._sessions_at_risk(self._memory.kv_bytes_with(self, taking[0]))
 
     def _show(self) -> None:
         served = self._served

@@ -55,7 +55,7 @@ class ServingService:
     """Runs the tokenizer and the replica of the model ``local``, and publishes their state in ``served``.
 
     Run it in a nursery. `Replica` describes ``busy`` and ``longer_than``. ``long_sessions`` returns the sessions that are
-    worth finishing before the layers are unloaded.
+    worth finishing before the layers are unloaded, if only a given number of tokens fits meanwhile.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class ServingService:
         processor: Placement,
         busy: Callable[[], bool],
         longer_than: Callable[[int], set[SessionId]],
-        long_sessions: Callable[[], frozenset[SessionId]],
+        long_sessions: Callable[[int], frozenset[SessionId]],
     ) -> None:
         self._roster = roster
         self._log = log
@@ -241,18 +241,24 @@ class ServingService:
                 self.served.changed.emit()
                 await self._elect(nursery, served, replica, placing)
 
-    def _sessions_at_risk(self) -> frozenset[SessionId]:
+    def _sessions_at_risk(self, kv_bytes: int) -> frozenset[SessionId]:
         """Return the long sessions that would lose their KV cache if this node reloaded its layers now.
 
-        That happens if no spare can cover the reload. It also happens while a peer drains: the reload would interrupt
-        the migration, and the peer would be gone before the new engine had received the cache.
+        That happens if no spare can cover the reload, or if a session exceeds the ``kv_bytes`` that the spares then
+        share. It also happens while a peer drains: the reload would interrupt the migration, and the peer would be gone
+        before the new engine had received the cache.
         """
         engine, spares = self.served.engine, self._spares
         if engine is None or spares is None:
             return frozenset()
         peers = self._roster.directory.peers
         may_migrate = any(peer.is_draining and peer.is_present for peer in peers)
-        return self._long_sessions() if may_migrate or spares.lacks_cover(engine.info.layers) else frozenset()
+        if may_migrate or spares.lacks_cover(engine.info.layers):
+            return self._long_sessions(0)
+        ranges = spares.ranges_during_reload(engine.info.layers)
+        if self.replica is None or not (ranges and spares.needed):
+            return frozenset()
+        return self._long_sessions(self.replica.kv.tokens_from_disk(kv_bytes, ranges))
 
     async def _check_architecture(self) -> None:
         if self._local.architecture:

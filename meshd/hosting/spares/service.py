@@ -229,6 +229,10 @@ class SpareService:
         can_start = self._has_place(layers) and not self._obstacle(layers) and self._has_memory_for_cover(layers)
         return not can_start and self._needs_cover(layers)
 
+    def ranges_during_reload(self, layers: LayerRange) -> list[LayerRange]:
+        """Return the ranges that may have to run from this disk while the node reloads its ``layers``."""
+        return [*self._spares, *([layers] if self._needs_cover(layers) and self._has_place(layers) else ())]
+
     def _needs_cover(self, layers: LayerRange) -> bool:
         """Return whether the room can serve requests now, but could not without this node's ``layers`` in memory."""
         directory, spec = self._roster.directory, self._local.spec

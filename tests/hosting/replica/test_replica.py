@@ -82,7 +82,7 @@ class Survivor:
             disk=None,
             busy=bool,
             longer_than=set,
-            sessions_at_risk=frozenset,
+            sessions_at_risk=lambda _kv_bytes: frozenset(),
         )
         self.replica.election = MagicMock()
         self.replica.election.elector.state = ReplicaState.SERVING

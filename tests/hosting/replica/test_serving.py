@@ -48,7 +48,7 @@ def a_serving(config: Config, fetcher=None, directory=None) -> ServingService:
         processor=cpu_placement(config),
         busy=lambda: False,
         longer_than=lambda _tokens: set(),
-        long_sessions=frozenset,
+        long_sessions=lambda _tokens: frozenset(),
     )
 
 
