@@ -32,7 +32,7 @@ from meshd.api.http.guards import Right
 from meshd.api.http.intake import read_body
 from meshd.api.http.message import Handler, HeadedWriter, Request, Response, Writer, with_headers
 from meshd.api.node import ApiNode, OnDemand
-from meshd.api.parsing.body import EntryModel, not_ready, owner, read_keep_alive
+from meshd.api.parsing.body import EntryModel, announced, not_ready, owner, read_keep_alive
 from meshd.api.parsing.parameters import Dialect
 from meshd.api.parsing.presets import read_with_preset
 from meshd.api.request_queue import RequestQueue
@@ -272,6 +272,7 @@ class Dispatcher:
         left_s = call.left_s(call.request_now())
         try:
             async with nullcontext() if operation.task is None else local.using(call.keep_s, left_s):
+                own = _with_current_context(own, local)
                 return await operation.run(fields, own, local, call.request_now(), writer)
         except ContextLengthExceeded as error:
             if operation.task == "":
@@ -361,6 +362,14 @@ def _is_padded(operation: _Operation, call: _Call) -> bool:
     still get a 504 status. Tokenize requests are not padded, because they may be the first step of a stream.
     """
     return operation.task is not None and not call.request.passed_on and call.deadline_s in (None, math.inf)
+
+
+def _with_current_context(own: EntryModel, local: HostedModel) -> EntryModel:
+    """Return the model with the room's context length, if that has grown while the request waited for a load."""
+    spec = announced(local)
+    if spec is None or spec.context <= own.spec.context:
+        return own
+    return replace(own, spec=replace(own.spec, context=spec.context))
 
 
 def _parameters(operation: _Operation, call: _Call, own: EntryModel) -> Fields:

@@ -1,11 +1,13 @@
 """Every endpoint announces, and enforces, the context that the room's memory holds."""
 
+from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import pytest
 
 from tests.api.rig import SPEC, TWO, Rig, client
 from tests.fakes.chain import FakeChain
+from tests.fakes.node import FakeNode
 
 
 def test_the_announced_context_is_the_chains_and_a_longer_prompt_gets_the_cure():
@@ -20,6 +22,18 @@ def test_the_announced_context_is_the_chains_and_a_longer_prompt_gets_the_cure()
         refused = http.post("/v1/completions", json={"model": SPEC.name, "prompt": [65] * 41})
     assert (refused.status_code, refused.json()["error"]["code"]) == (400, "context_length_exceeded")
     assert "--capacity-mb" in refused.json()["error"]["message"]
+
+
+def test_a_request_gets_the_context_that_the_room_has_after_the_load(monkeypatch):
+    @asynccontextmanager
+    async def loading(node, _keep_s, _deadline_s):
+        node.chain.context = 60
+        yield
+
+    monkeypatch.setattr(FakeNode, "using", loading)
+    with client(Rig(FakeChain(ids=(65,) * 50, context=40))) as http:
+        answer = http.post("/v1/completions", json={"model": SPEC.name, "prompt": [65] * 58}).json()
+    assert answer["usage"]["completion_tokens"] == 2
 
 
 def test_a_node_without_the_model_announces_what_its_holders_advertise():
