@@ -392,7 +392,8 @@ CAPABILITY_VERSION: Final = 6
 * Level 4 adds sliding penalty windows (`Offer.supports_penalty_window`) and control tokens in grammars (`Offer.reads_markup`).
 * Level 5 adds prefill announcements (`Offer.shares_prefills`), merging of stages (`Offer.merges_hops`) and KV cache
   types (`Offer.has_kv_types`).
-* Level 6 adds lazy grammars for tool calls (`Offer.checks_calls`), and waiting for a slot (`Offer.defers_sessions`).
+* Level 6 adds lazy grammars for tool calls (`Offer.checks_calls`), waiting for a slot (`Offer.defers_sessions`), and
+  eviction for a long request (`Offer.evicts_for_context`).
 """
 
 
@@ -431,6 +432,8 @@ class Offer:
     kv_tokens: int = 0
     # During a temporary shortage of memory, the node still announces this context length (`chain/context.py`).
     held_context: int = 0
+    # A request of this node waits until other models are evicted, so that a route holds this many tokens.
+    awaited_context: int = 0
     lasting_tokens: int = 0  # A node with spares holds this many tokens once they sleep. It is 0 if unknown.
     awake_tokens: int = 0  # A node with several spares holds this many tokens while they all serve. It is 0 if unknown.
     # The KV cache holds this many tokens across all requests. The field is set only if the node can run any subrange of
@@ -526,6 +529,11 @@ class Offer:
     @property
     def defers_sessions(self) -> bool:
         """Whether the node tells requests beyond its default session limit to wait, instead of refusing them."""
+        return self.capability_version >= 6
+
+    @property
+    def evicts_for_context(self) -> bool:
+        """Whether the node evicts idle models for a request that waits for KV cache memory (`awaited_context`)."""
         return self.capability_version >= 6
 
     @property

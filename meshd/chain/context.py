@@ -2,8 +2,9 @@
 
 This is the number of tokens that the best route can hold while it serves no other request. Clients discard their
 history when a prompt is too long, so a temporary shortage must not shorten the context. The length is therefore kept
-for `CONTEXT_HOLD_S` while a node of that route is gone or lends its memory to a spare, and during a reload. This module
-does no I/O, and times are monotonic seconds.
+for `CONTEXT_HOLD_S` while a node of that route is gone or lends its memory to a spare, and during a reload. Models that
+have moved in meanwhile do not end that time, because a long request evicts them. This module does no I/O, and times are
+monotonic seconds.
 """
 
 from __future__ import annotations
@@ -185,6 +186,27 @@ def _gaps(directory: Directory, digest: str, num_layers: int) -> list[LayerRange
     return coverage.missing((layers for _, layers in _loaded(directory, digest)), LayerRange(0, max(num_layers, 1)))
 
 
+def _evictable_models(directory: Directory, nodes: Collection[NodeId]) -> set[tuple[NodeId, str]]:
+    """Return the digests of the other models that ``nodes`` can evict for a long request, each with its node."""
+    return {
+        (advert.node_id, offer.digest)
+        for advert in (directory.members[node].advert for node in nodes)
+        for offer in advert.offers
+        if offer.digest != advert.offer.digest and (offer.layers or offer.loading)
+        if offer.evicts_for_context and offer.residence and offer.residence.movable
+    }
+
+
+def _other_models_in(directory: Directory, nodes: Collection[NodeId], *, or_loading: bool) -> set[tuple[NodeId, str]]:
+    """Return the digests of the other models that ``nodes`` have in memory, each with its node."""
+    return {
+        (advert.node_id, offer.digest)
+        for advert in (directory.members[node].advert for node in nodes)
+        for offer in advert.offers
+        if offer.digest != advert.offer.digest and (offer.layers or (or_loading and offer.loading))
+    }
+
+
 def _capacities_mb(directory: Directory, nodes: Collection[NodeId]) -> dict[NodeId, int]:
     return {node: directory.members[node].advert.capability.capacity_mb for node in nodes}
 
@@ -211,6 +233,7 @@ class KvShortage:
     why: str
     is_passing: bool
     is_planned: bool = False  # The room will load the missing layers on demand, and then holds the request.
+    awaits_eviction: bool = False  # Other models occupy memory on the route, and make way once they are idle.
 
 
 class AnnouncedContext:
@@ -224,7 +247,7 @@ class AnnouncedContext:
         self._tokens = 0
         self._nodes: frozenset[NodeId] = frozenset()
         self._capacities_mb: dict[NodeId, int] = {}  # The route's nodes had these when it was last seen intact.
-        self._other_models: set[tuple[NodeId, str]] = set()  # These were loaded on the route's nodes at that length.
+        self._other_models: set[tuple[NodeId, str]] = set()  # These were loaded at that length.
         self._models_beside: set[tuple[NodeId, str]] = (
             set()
         )  # These have joined since, without evicting the route's layers.
@@ -241,13 +264,17 @@ class AnnouncedContext:
         Returns False if there is no route to go by, because the model is idle or was never loaded.
         """
         tokens, nodes = best_route(directory, spec)
+        can_evict = self.held > 0 and bool(_evictable_models(directory, nodes) - self._other_models)
         if self._nodes and not self._is_broken(directory):
-            self._tokens = min(self._tokens, max(tokens, self._lasting_tokens(directory, spec)))
+            if not can_evict:
+                self._tokens = min(self._tokens, max(tokens, self._lasting_tokens(directory, spec)))
             self._models_beside = self._new_models(directory)
             self._capacities_mb = _capacities_mb(directory, self._nodes)
         # A node whose spare has just been woken still advertises the length that it had before.
         is_on_spares = bool(tokens and self._is_broken(directory) and _gaps(directory, spec.digest, spec.num_layers))
-        if is_on_spares or (tokens < self._tokens and self._may_recover(directory, has_route=bool(tokens))):
+        if is_on_spares or (
+            tokens < self._tokens and (can_evict or self._may_recover(directory, has_route=bool(tokens)))
+        ):
             is_reloading = not self._gone(directory) and directory.loads(spec.digest)
             self._short_since = now if is_reloading else min(self._short_since, now)
             if now < self._short_since + CONTEXT_HOLD_S:
@@ -259,7 +286,7 @@ class AnnouncedContext:
         if tokens:
             self._tokens, self._nodes, self._short_since = tokens, nodes, math.inf
             self._capacities_mb = _capacities_mb(directory, nodes)
-            self._other_models = self._other_models_in(directory, or_loading=False)
+            self._other_models = _other_models_in(directory, directory.members, or_loading=False)
         return bool(tokens)
 
     def tokens(self, directory: Directory, spec: ModelSpec, now: float) -> int:
@@ -284,7 +311,8 @@ class AnnouncedContext:
         cause = f"{describe_gone(gone, addresses=False)}: {remedy(gone)}" if gone else "others may return"
         is_passing = was_announced and (may_return or bool(directory.loads(spec.digest)))
         is_planned = needed <= self._planned() and bool(_gaps(directory, spec.digest, spec.num_layers))
-        return KvShortage(f"the nodes that are left {left}; {cause}", is_passing, is_planned)
+        can_evict = bool(_evictable_models(directory, nodes))
+        return KvShortage(f"the nodes that are left {left}; {cause}", is_passing or can_evict, is_planned, can_evict)
 
     def _gone(self, directory: Directory) -> bool:
         """Return whether a node of the route has left or fallen silent."""
@@ -332,13 +360,4 @@ class AnnouncedContext:
 
     def _new_models(self, directory: Directory) -> set[tuple[NodeId, str]]:
         """Return the route's nodes and the digests of the models that they have begun to load since that length was set."""
-        return self._other_models_in(directory, or_loading=True) - self._other_models
-
-    def _other_models_in(self, directory: Directory, *, or_loading: bool) -> set[tuple[NodeId, str]]:
-        """Return the nodes of the route and the digests of their other models in memory."""
-        return {
-            (advert.node_id, offer.digest)
-            for advert in (directory.members[node].advert for node in self._nodes)
-            for offer in advert.offers
-            if offer.digest != advert.offer.digest and (offer.layers or (or_loading and offer.loading))
-        }
+        return _other_models_in(directory, self._nodes, or_loading=True) - self._other_models

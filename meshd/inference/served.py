@@ -64,6 +64,7 @@ class ServedModel:
     trial: float | None = None
     no_trial: str = ""
     held_context: int = 0  # See `Offer.held_context`.
+    awaited_context: int = 0  # See `Offer.awaited_context`.
     # If set, new requests get at most this context length, because the KV cache shrinks for another model.
     context_limit: int = 0
     lasting_tokens: int = 0  # See `Offer.lasting_tokens`.
@@ -163,6 +164,11 @@ class ServedModel:
             self.held_context = tokens
             self.changed.emit()
 
+    def await_context(self, tokens: int) -> None:
+        if tokens != self.awaited_context:
+            self.awaited_context = tokens
+            self.changed.emit()
+
     def take_awake_tokens(self, tokens: int) -> None:
         """Advertise the context that the node holds while all of its spares serve."""
         if tokens != self.awake_tokens:
@@ -219,6 +225,7 @@ class ServedModel:
             trial=self.trial,
             no_trial=self.no_trial,
             held_context=self.held_context,
+            awaited_context=self.awaited_context,
         )
         if self.engine is None:
             return (offer,)

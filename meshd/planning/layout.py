@@ -15,7 +15,7 @@ from meshd.directory import Directory, Member
 from meshd.planning.footprint import Footprint
 from meshd.planning.room import RoomDevice
 from meshd.status.coverage import counts
-from meshd.vocabulary import Advert, Demand, LayerRange, NodeId
+from meshd.vocabulary import Advert, Demand, LayerRange, NodeId, Offer
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -51,6 +51,8 @@ class PlannedModel:
       until a recent restart.
     - ``can_spare`` lists the nodes without layers that would keep spares beside a shard. ``has_spares`` lists those that
       keep some, and ``cannot_spare`` those that report why they lack a needed one.
+    - ``short_of_kv`` lists the holders whose KV cache is too small for a request that is waiting.
+    - ``has_lost_context`` is true while the room still advertises a context that it no longer holds.
     """
 
     digest: str
@@ -69,6 +71,8 @@ class PlannedModel:
     can_spare: frozenset[NodeId] = frozenset()
     has_spares: frozenset[NodeId] = frozenset()
     cannot_spare: frozenset[NodeId] = frozenset()
+    short_of_kv: frozenset[NodeId] = frozenset()
+    has_lost_context: bool = False
 
     @property
     def resumed_share(self) -> float:
@@ -155,6 +159,12 @@ def working(directory: Directory) -> list[Member]:
     return [member for member in directory.members.values() if member.counts_in_plans]
 
 
+def awaited_context(members: Iterable[Member], digest: str) -> int:
+    """Return the length of the longest request for a model that waits for the eviction of other models, or 0."""
+    offers = (member.advert.offer for member in members if member.is_alive)
+    return max((offer.awaited_context for offer in offers if offer.digest == digest), default=0)
+
+
 def layout_of(directory: Directory, views: Mapping[str, Directory], footprints: Mapping[str, Footprint]) -> Layout:
     """Build a snapshot of which node holds which layers, from the members' gossip advertisements.
 
@@ -175,6 +185,7 @@ def layout_of(directory: Directory, views: Mapping[str, Directory], footprints: 
 
 def _model(digest: str, members: list[Member], footprint: Footprint | None) -> PlannedModel:
     known = {m.node_id: residence for m in members if (residence := m.advert.offer.residence)}
+    awaited = awaited_context(members, digest)
     return PlannedModel(
         digest,
         footprint.spec.num_layers if footprint else max(m.advert.offer.num_layers for m in members),
@@ -192,7 +203,14 @@ def _model(digest: str, members: list[Member], footprint: Footprint | None) -> P
         can_spare=frozenset(m.node_id for m in members if m.advert.offer.can_spare),
         has_spares=frozenset(m.node_id for m in members if m.advert.offer.spares),
         cannot_spare=frozenset(m.node_id for m in members if m.advert.offer.no_spare),
+        short_of_kv=frozenset(m.node_id for m in members if _holds_less(m.advert.offer, awaited)),
+        has_lost_context=any(m.advert.offer.held_context for m in members),
     )
+
+
+def _holds_less(offer: Offer, tokens: int) -> bool:
+    """Return whether a node's layers, in memory or as a spare, hold fewer than ``tokens``."""
+    return any(0 < each < tokens for each in (offer.kv_tokens, *(spare.kv_tokens for spare in offer.spares)))
 
 
 def _part(member: Member, *, judged: bool) -> ModelPart | None:

@@ -16,6 +16,7 @@ carries out the node's own part. A room with one model follows the same steps, b
    model gains a surplus replica that would shorten that context, or any beside its spares during a failover.
 7. If no other holder of the default model can stand in for some node, another node loads a shard beside its own models,
    and so keeps a spare. That outranks a longer context.
+8. While a request waits for KV cache memory, idle models are evicted from the nodes that are too small for it.
 
 `assign` partitions the layers in every step, but ranges that are already on disk are kept unless a new partition is
 better by the margin. A shard is never evicted during its time slice (``pinned_by_turn``). A model that needs its memory
@@ -60,6 +61,7 @@ def plan(layout: Layout, settings: ElectionSettings) -> Layout:
     goal = _strengthen(_replicate(layout, covered, settings), covered, settings)
     for model in wanted:
         goal = goal.changed(without=_surplus_in_failover(goal, layout, model))
+        goal = goal.changed(without=_idle_beside_long_request(goal, model))
     default = next((model for model in covered if model.position == 0), None)
     if default is None:
         return goal
@@ -268,6 +270,13 @@ def _surplus_in_failover(goal: Layout, before: Layout, model: PlannedModel) -> l
     return _new_surplus(goal, before, model, model.has_spares)
 
 
+def _idle_beside_long_request(goal: Layout, model: PlannedModel) -> list[ModelPart]:
+    """Return the shards of idle models on the nodes where a request for ``model`` waits for KV cache memory."""
+    idle = (other for other in _others(goal, model) if other.demand <= Demand.RECENT and not other.dedicated)
+    shards = (part for other in idle for part in goal.movable(other))
+    return [part for part in shards if part.node in model.short_of_kv and not part.pinned_by_turn]
+
+
 def _extend_default_context(goal: Layout, before: Layout, default: PlannedModel, settings: ElectionSettings) -> Layout:
     """Lengthen the default model's context by evicting other models' surplus replicas from its nodes.
 
@@ -316,14 +325,16 @@ def _add_default_shards(goal: Layout, default: PlannedModel, settings: ElectionS
     """Give nodes that hold only other models their former shard of the default model, if that lengthens its context.
 
     A device that has just restarted takes it back in any case, because the room still advertises the context that it had.
-    Older releases lack this step. It evicts nothing, so they agree on the rest of the plan.
+    While it does so for another reason, such as an engine's crash, any gain suffices. Older releases lack this step. It
+    evicts nothing, so they agree on the rest of the plan.
     """
     if (footprint := default.footprint) is None:
         return goal
+    choosing = replace(settings, margin=0.0) if default.has_lost_context else settings
     holders = {part.node for part in goal.parts if part.digest == default.digest}
     for node in sorted((default.nodes - holders) & default.stored.keys()):
         resumed = _resumed(goal, default, footprint, {node}, settings)
-        goal = resumed if node in default.resuming else _longer(resumed, goal, default, settings)
+        goal = resumed if node in default.resuming else _longer(resumed, goal, default, choosing)
     return goal
 
 

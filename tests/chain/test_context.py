@@ -4,14 +4,24 @@ from dataclasses import replace
 
 import pytest
 
-from meshd.chain.context import AnnouncedContext, context_after_failure, context_without
+from meshd.chain.context import CONTEXT_HOLD_S, AnnouncedContext, context_after_failure, context_without
 from meshd.directory import Directory, Member
 from meshd.models.sizes.kv_budget import kv_bytes_for, tokens_held
-from meshd.vocabulary import FIRST_SPARE_GENERATION, MB, LayerRange, NodeStatus, Offer, Spare
+from meshd.vocabulary import (
+    CAPABILITY_VERSION,
+    FIRST_SPARE_GENERATION,
+    MB,
+    LayerRange,
+    NodeStatus,
+    Offer,
+    Residence,
+    Spare,
+)
 from tests.fakes.adverts import advert_with
 from tests.planning.specs import advert, node, spec
 
 OTHER = Offer("other", "e", "bf16", num_layers=1, layers=LayerRange(0, 1))
+EVICTABLE = replace(OTHER, capability_version=CAPABILITY_VERSION, residence=Residence(movable=True))
 
 
 def room(tokens, *others, lasting=0, capacity_mb=1000):
@@ -51,16 +61,38 @@ def test_a_replica_that_has_crashed_beside_a_new_model_is_awaited():
     assert lengths(replicas(LayerRange(0, 30)), *lending, replicas(None, OTHER)) == [2048] * 4
 
 
-def test_a_model_that_moves_in_from_a_silent_node_does_not_shorten_the_context():
-    def halves(state, tokens, *others):
-        front, back = advert(1, 1000, (0, 15)), advert(2, 1000, (15, 30))
-        front = replace(front, offers=(replace(front.offer, kv_tokens=tokens, lasting_tokens=tokens), *others))
-        back = replace(back, offers=(replace(back.offer, kv_tokens=2048),))
-        return Directory(node(1)).replace([Member(front, admitted=True), Member(back, state=state, admitted=True)])
+def halves(state, tokens, *others):
+    front, back = advert(1, 1000, (0, 15)), advert(2, 1000, (15, 30))
+    front = replace(front, offers=(replace(front.offer, kv_tokens=tokens, lasting_tokens=tokens), *others))
+    back = replace(back, offers=(replace(back.offer, kv_tokens=2048),))
+    return Directory(node(1)).replace([Member(front, admitted=True), Member(back, state=state, admitted=True)])
 
+
+def test_a_model_that_moves_in_from_a_silent_node_does_not_shorten_the_context():
     failing = halves(NodeStatus.SUSPECT, 1500, OTHER), halves(NodeStatus.DEAD, 1500, OTHER)
     returned = halves(NodeStatus.ALIVE, 1500, OTHER)
     assert lengths(halves(NodeStatus.ALIVE, 2048), *failing, returned) == [2048, 2048, 2048, 1500]
+
+
+def test_the_context_outlasts_a_failure_while_a_model_that_has_moved_in_can_be_evicted():
+    announced, returned = AnnouncedContext(lambda: 0), halves(NodeStatus.ALIVE, 1500, EVICTABLE)
+    rooms = (halves(NodeStatus.ALIVE, 2048), 0), (halves(NodeStatus.DEAD, 1500, EVICTABLE), 1), (returned, 2)
+    assert [announced.tokens(each, spec(), now) for each, now in rooms] == [2048] * 3
+    assert announced.tokens(returned, spec(), CONTEXT_HOLD_S) == 2048
+    assert announced.tokens(returned, spec(), CONTEXT_HOLD_S + 1) == 1500
+
+
+def test_a_model_that_can_be_evicted_shortens_the_context_of_a_healthy_room_at_once():
+    assert lengths(halves(NodeStatus.ALIVE, 2048), halves(NodeStatus.ALIVE, 1500, EVICTABLE)) == [2048, 1500]
+
+
+@pytest.mark.parametrize(
+    ("other", "waits"),
+    [(EVICTABLE, True), (replace(EVICTABLE, capability_version=5), False), (replace(EVICTABLE, residence=None), False)],
+)
+def test_a_long_request_waits_only_for_a_model_that_its_node_will_evict(other, waits):
+    shortage = AnnouncedContext(lambda: 0).shortage(halves(NodeStatus.ALIVE, 1500, other), spec(), 2000, 0.0)
+    assert (shortage.is_passing, shortage.awaits_eviction) == (waits, waits)
 
 
 def test_the_context_is_held_only_as_far_as_it_can_return():

@@ -255,12 +255,22 @@ def ranges(layout):
     return {part.node: (part.layers.start, part.layers.end) for part in layout.parts}
 
 
-@pytest.mark.parametrize(("other_mb", "restarted", "is_taken"), [(200, "", True), (300, "", False), (300, "a", True)])
-def test_a_device_with_another_model_takes_back_its_shard_for_context_or_after_a_restart(other_mb, restarted, is_taken):
+@pytest.mark.parametrize(
+    ("other_mb", "state", "is_taken"),
+    [
+        (200, {}, True),
+        (300, {}, False),
+        (300, {"resuming": frozenset("a")}, True),
+        (245, {}, False),
+        (245, {"has_lost_context": True}, True),
+        (300, {"has_lost_context": True}, False),
+    ],
+)
+def test_a_device_with_another_model_takes_back_its_shard_for_context_or_after_a_restart(other_mb, state, is_taken):
     chat, first = spec(), LayerRange(0, 15)
     devices = {node: RoomDevice(node, mb, 1.0) for node, mb in (("a", 280), ("b", other_mb), ("c", 300))}
     default = PlannedModel("chat", 30, frozenset("abc"), Footprint(chat), devices=devices, stored={"a": first})
-    default = replace(default, resuming=frozenset(restarted))
+    default = replace(default, **state)
     small = model(2, nodes="a", devices=devices, position=1)
     shards = (("b", first), ("c", LayerRange(15, 30)))
     parts = [ModelPart(node, "chat", layers, chat.weight_bytes(layers), serving=True) for node, layers in shards]
@@ -290,6 +300,23 @@ def test_no_surplus_replica_is_loaded_beside_the_default_model_during_its_failov
     side = model(3, position=1)
     goal = plan(room([9, 3], [model(12, demand, has_spares=frozenset("a")), side], whole("b", 3), *shards), S)
     assert side.replicas(goal.parts) == side_replicas
+
+
+@pytest.mark.parametrize(
+    ("demand", "pinned", "short", "side_nodes"),
+    [
+        (Demand.RECENT, False, "a", ""),
+        (Demand.RECENT, False, "b", "a"),
+        (Demand.RECENT, True, "a", "a"),
+        (Demand.BUSY, False, "a", "a"),
+    ],
+)
+def test_a_request_that_waits_for_kv_cache_memory_evicts_an_idle_model(demand, pinned, short, side_nodes):
+    shards = [ModelPart(node, "12", LayerRange(at, at + 6), 6 * MB, serving=True) for node, at in (("a", 0), ("b", 6))]
+    models = [model(12, Demand.BUSY, short_of_kv=frozenset(short)), model(3, demand, position=1)]
+    goal = plan(room([9, 6], models, whole("a", 3, pinned_by_turn=pinned), *shards), S)
+    assert goal.parts == {*shards, *(whole(node, 3, pinned_by_turn=pinned) for node in side_nodes)}
+    assert plan(goal, S) == goal
 
 
 def lone_default(*others, can_spare="b", **more):

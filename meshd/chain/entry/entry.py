@@ -24,7 +24,7 @@ import trio
 from msgspec import structs
 
 from meshd.background_policy import Activity
-from meshd.chain.context import AnnouncedContext
+from meshd.chain.context import AnnouncedContext, KvShortage, best_route
 from meshd.chain.drafts.guesses import DraftSource
 from meshd.chain.drafts.pass_costs import RowCost
 from meshd.chain.drafts.pipeline import Speculation
@@ -246,7 +246,9 @@ class Entry:
         self._driven: dict[SessionId, _RunningSession] = {}
         self._limit = RequestLimit(parts.max_sessions)
         self._context = AnnouncedContext(parts.planned_context)
-        self._context_timer = trio.CancelScope()  # Cancelling this scope advertises the held context length.
+        # These sessions wait until other models are evicted, so that a route holds so many tokens.
+        self._too_long: dict[SessionId, int] = {}
+        self._context_timer = trio.CancelScope()  # Cancelling this scope advertises the held and awaited lengths.
         parts.roster.changed.subscribe(self._update_context)
         self._unheard: dict[NodeId, float] = {}  # This maps each unreachable node to the time at which it was lost.
         parts.roster.changed.subscribe(self._clear_penalties)
@@ -271,17 +273,34 @@ class Entry:
         return self._context.tokens(self._parts.roster.directory, spec, trio.current_time())
 
     def _update_context(self, directory: Directory) -> None:
-        if self._nursery is not None and (spec := self._parts.served.spec) is not None:
+        served = self._parts.served
+        if self._nursery is not None and (spec := served.spec) is not None:
             self._context.follow(directory, spec, trio.current_time())
-            if self._context.held != self._parts.served.held_context:
+            self._too_long = {
+                key: each for key, each in self._too_long.items() if each > best_route(directory, spec)[0]
+            }
+            if (self._context.held, self._awaited_context) != (served.held_context, served.awaited_context):
                 self._context_timer.cancel()
 
-    async def _advertise_held_context(self) -> None:
-        """Tell peers the context length from before a shortage, for as long as this node holds it."""
+    @property
+    def _awaited_context(self) -> int:
+        return max(self._too_long.values(), default=0)
+
+    def _shortage(self, session: SessionId, spec: ModelSpec, tokens: int) -> KvShortage | None:
+        """Return why no route holds a session of ``tokens``. If other models are in its way, ask for their eviction."""
+        shortage = self._context.shortage(self._parts.roster.directory, spec, tokens, trio.current_time())
+        if shortage is not None and shortage.awaits_eviction:
+            self._too_long[session] = tokens
+            self._context_timer.cancel()
+        return shortage
+
+    async def _advertise_context(self) -> None:
+        """Tell peers the context length from before a shortage, and the one for which requests wait."""
         while True:
             self._update_context(self._parts.roster.directory)
             with trio.move_on_at(self._context.held_until) as self._context_timer:
                 self._parts.served.hold_context(self._context.held)
+                self._parts.served.await_context(self._awaited_context)
                 await trio.sleep_forever()
 
     def _clear_penalties(self, _directory: Directory) -> None:
@@ -321,7 +340,7 @@ class Entry:
             self._nursery = nursery
             task_status.started()
             try:
-                await self._advertise_held_context()
+                await self._advertise_context()
             finally:
                 self._nursery = None  # New requests are refused from now on.
 
@@ -534,7 +553,7 @@ class Entry:
             ),
             chunk_rows=chunk_rows,
             window_rows=window_rows,
-            shortage=lambda tokens: self._context.shortage(parts.roster.directory, spec, tokens, trio.current_time()),
+            shortage=partial(self._shortage, session, spec),
             spare_start_s=lambda missing: spare_start_s(parts.roster.directory, spec, missing),
         )
         parts.planner.begin(planned, began)
@@ -556,6 +575,8 @@ class Entry:
                 nursery.cancel_scope.cancel()
         finally:
             self._driven.pop(session, None)
+            if self._too_long.pop(session, 0):
+                self._context_timer.cancel()
             for each in drafts:
                 each.close()
             if self._streams is not None:

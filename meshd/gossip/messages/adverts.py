@@ -132,6 +132,7 @@ class _Advert(Struct, omit_defaults=True):
     private: bool = field(name="P", default=False)
     kv_tokens: Count = field(name="T", default=0)
     held_context: Count = field(name="hc", default=0)
+    awaited_context: Count = field(name="ac", default=0)
     lasting_tokens: Count = field(name="lt", default=0)
     awake_tokens: Count = field(name="at", default=0)
     split_tokens: Count = field(name="S", default=0)
@@ -351,6 +352,7 @@ def _pack_offer(offer: Offer) -> _Advert:
         private=offer.private,
         kv_tokens=offer.kv_tokens,
         held_context=offer.held_context,
+        awaited_context=offer.awaited_context,
         lasting_tokens=offer.lasting_tokens,
         awake_tokens=offer.awake_tokens,
         split_tokens=offer.split_tokens,
@@ -398,6 +400,7 @@ def _offer(read: _Advert) -> Offer:
         private=read.private,
         kv_tokens=read.kv_tokens,
         held_context=read.held_context,
+        awaited_context=read.awaited_context,
         lasting_tokens=read.lasting_tokens,
         awake_tokens=read.awake_tokens,
         split_tokens=read.split_tokens,
