@@ -126,13 +126,42 @@ def test_many_seeds_with_long_chats(batch: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [25, 76, 111, 148, 173, 181])
+@pytest.mark.parametrize("seed", [25, 76, 111, 148, 173, 181, 605, 726])
 def test_a_household_that_lost_or_recomputed_a_chat(seed: int) -> None:
     assert all(row["faults"] for row in _run(seed, 1, *HOUSEHOLD))
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("seed", [90, 98, 101, 119, 155, 165, 168, 185, 188, 199, 311])
+@pytest.mark.parametrize(
+    "seed",
+    [
+        60,
+        90,
+        98,
+        101,
+        119,
+        155,
+        165,
+        168,
+        185,
+        188,
+        199,
+        213,
+        223,
+        309,
+        311,
+        444,
+        552,
+        564,
+        594,
+        600,
+        655,
+        660,
+        683,
+        716,
+        744,
+    ],
+)
 def test_more_households_that_lost_or_recomputed_a_chat(seed: int) -> None:
     assert all(row["faults"] for row in _run(seed, 1, *HOUSEHOLD))
 
