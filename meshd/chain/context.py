@@ -278,6 +278,8 @@ class AnnouncedContext:
             is_reloading = not self._gone(directory) and directory.loads(spec.digest)
             self._short_since = now if is_reloading else min(self._short_since, now)
             if now < self._short_since + CONTEXT_HOLD_S:
+                if not self.held:  # Clients were told the peers' length too, and those peers may be the ones that fail.
+                    self._tokens = max(self._tokens, _held_by_peers(directory, spec.digest))
                 self.held = self._tokens
                 return True
         else:

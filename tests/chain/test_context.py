@@ -82,6 +82,14 @@ def test_the_context_outlasts_a_failure_while_a_model_that_has_moved_in_can_be_e
     assert announced.tokens(returned, spec(), CONTEXT_HOLD_S + 1) == 1500
 
 
+def test_a_node_that_has_restarted_keeps_the_length_that_it_learnt_from_a_peer():
+    def with_peer(directory, held):
+        return directory.replace([*directory.members.values(), Member(advert_with(advert(3, 0), held_context=held))])
+
+    healthy, broken = halves(NodeStatus.ALIVE, 1500), halves(NodeStatus.DEAD, 1500)
+    assert lengths(with_peer(healthy, 2048), with_peer(broken, 2048), with_peer(broken, 0)) == [2048] * 3
+
+
 def test_a_model_that_can_be_evicted_shortens_the_context_of_a_healthy_room_at_once():
     assert lengths(halves(NodeStatus.ALIVE, 2048), halves(NodeStatus.ALIVE, 1500, EVICTABLE)) == [2048, 1500]
 
