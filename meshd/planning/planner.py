@@ -12,8 +12,8 @@ carries out the node's own part. A room with one model follows the same steps, b
 4. Models get replicas up to the target, and may evict the surplus replicas of lower-priority models to do so.
 5. Devices that still hold nothing get extra replicas. Leftover memory on other devices becomes KV cache.
 6. The default model outranks models that are in no greater demand. It evicts their surplus replicas to gain a replica
-   or a longer context. For a longer context, it also takes free memory beside them. While it is in use, no other
-   model gains a surplus replica that would shorten that context, or any beside its spares during a failover.
+   or a longer context. For a longer context, it also takes free memory beside them. While it is in use, no idle
+   model or surplus replica is loaded that would shorten that context, or any beside its spares during a failover.
 7. If no other holder of the default model can stand in for some node, another node loads a shard beside its own models,
    and so keeps a spare. That outranks a longer context.
 8. While a request waits for KV cache memory, idle models are evicted from the nodes that are too small for it.
@@ -202,6 +202,11 @@ def _longer(replanned: Layout, usual: Layout, model: PlannedModel, settings: Ele
     return replanned if gains else usual
 
 
+def _is_idle(model: PlannedModel) -> bool:
+    """Return whether a model has no requests, and its next one could load it."""
+    return model.demand <= Demand.RECENT and not model.dedicated
+
+
 def _yields(other: PlannedModel, model: PlannedModel) -> bool:
     """Return whether the last replica of ``other`` may be evicted for ``model``."""
     if other.dedicated or not (model.dedicated or model.demand >= Demand.WAITING):
@@ -261,18 +266,18 @@ def _resumed(
 
 
 def _surplus_in_failover(goal: Layout, before: Layout, model: PlannedModel) -> list[ModelPart]:
-    """Return the surplus replicas that the plan adds beside the spares of a default model that has lost some layers.
+    """Return the unneeded shards that the plan adds beside the spares of a default model that has lost some layers.
 
     Its requests need that memory. The model's planned context does not show this, because it ignores spares.
     """
     if model.position or model.demand < Demand.RECENT or model.replicas(p for p in before.parts if p.serving):
         return []
-    return _new_surplus(goal, before, model, model.has_spares)
+    return _unneeded_loads(goal, before, model, model.has_spares)
 
 
 def _idle_beside_long_request(goal: Layout, model: PlannedModel) -> list[ModelPart]:
     """Return the shards of idle models on the nodes where a request for ``model`` waits for KV cache memory."""
-    idle = (other for other in _others(goal, model) if other.demand <= Demand.RECENT and not other.dedicated)
+    idle = (other for other in _others(goal, model) if _is_idle(other))
     shards = (part for other in idle for part in goal.movable(other))
     return [part for part in shards if part.node in model.short_of_kv and not part.pinned_by_turn]
 
@@ -298,14 +303,28 @@ def _extend_default_context(goal: Layout, before: Layout, default: PlannedModel,
 def _yielding_to_default(
     goal: Layout, before: Layout, default: PlannedModel, nodes: frozenset[NodeId]
 ) -> list[ModelPart]:
-    """Return the surplus replicas on ``nodes`` that the default model may evict."""
+    """Return the surplus replicas and the unneeded loads on ``nodes`` that the default model may evict."""
     # A shard that this plan has only just added is not loaded yet, so dropping it costs nothing. Loading it for a burst of
     # requests would cut the chats that the default model is serving.
-    unloaded = _new_surplus(goal, before, default, nodes) if default.demand >= Demand.RECENT else []
+    unloaded = _unneeded_loads(goal, before, default, nodes) if default.demand >= Demand.RECENT else []
     rest, taker = goal.changed(without=unloaded), replace(default, nodes=nodes)
     yielding = (other for other in _others(rest, default) if _should_yield(other, default))
     loaded = (part for other in yielding for part in _dispensable(rest, other, taker, 1) if not part.pinned_by_turn)
     return [*unloaded, *loaded]
+
+
+def _unneeded_loads(goal: Layout, before: Layout, default: PlannedModel, nodes: frozenset[NodeId]) -> list[ModelPart]:
+    """Return the other models' shards on ``nodes`` that are yet to be loaded, and that no request needs.
+
+    These are surplus replicas and, once the default model serves, all shards of an idle model.
+    """
+    unneeded = _new_surplus(goal, before, default, nodes)
+    if any(part.serving for part in goal.parts if part.digest == default.digest):
+        for other in filter(_is_idle, _others(goal, default)):
+            unloaded = [part for part in goal.movable(other) if not (part.serving or part.pinned_by_turn)]
+            if any(part.node in nodes for part in unloaded if part not in unneeded):
+                unneeded += [part for part in unloaded if part not in unneeded]
+    return unneeded
 
 
 def _new_surplus(goal: Layout, before: Layout, default: PlannedModel, nodes: frozenset[NodeId]) -> list[ModelPart]:

@@ -160,6 +160,7 @@ def test_a_household_that_lost_or_recomputed_a_chat(seed: int) -> None:
         683,
         716,
         744,
+        812,
     ],
 )
 def test_more_households_that_lost_or_recomputed_a_chat(seed: int) -> None:
