@@ -133,37 +133,15 @@ def test_a_household_that_lost_or_recomputed_a_chat(seed: int) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize(
-    "seed",
-    [
-        60,
-        90,
-        98,
-        101,
-        119,
-        155,
-        165,
-        168,
-        185,
-        188,
-        199,
-        213,
-        223,
-        309,
-        311,
-        444,
-        552,
-        564,
-        594,
-        600,
-        655,
-        660,
-        683,
-        716,
-        744,
-        812,
-    ],
+    "seed", [60, 90, 98, 101, 119, 155, 165, 168, 185, 188, 199, 311, 444, 564, 594, 600, 655, 660]
 )
 def test_more_households_that_lost_or_recomputed_a_chat(seed: int) -> None:
+    assert all(row["faults"] for row in _run(seed, 1, *HOUSEHOLD))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", [213, 223, 309, 552, 683, 716, 744, 812])
+def test_households_whose_context_another_model_had_taken(seed: int) -> None:
     assert all(row["faults"] for row in _run(seed, 1, *HOUSEHOLD))
 
 
