@@ -88,7 +88,8 @@ def model(tmp_path_factory):
 
 
 @pytest.mark.slow
-def test_the_pin_meets_every_assumption():
+def test_the_pin_meets_every_assumption(caplog):
+    caplog.set_level("DEBUG", verdict.__name__)  # A failure then shows its cause.
     found = verdict.check(location.pinned_folder())
     assert (found.refusal, found.warnings) == ("", [])
     assert found.version.startswith(location.VERSION)

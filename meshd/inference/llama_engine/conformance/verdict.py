@@ -6,6 +6,7 @@ The pinned library is not checked when an engine starts, because meshd's tests d
 from __future__ import annotations
 
 import functools
+import logging
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +22,8 @@ from meshd.inference.passed_checks import PassedChecks
 
 # The check takes about a second of a desktop's core, most of it for imports.
 _TIMEOUT_S: Final = 120.0
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +62,7 @@ def check(folder: Path) -> Verdict:
         if not last.features:
             refusal = f"it fails the check of {last.subject}: {child.fault or 'it ends the process'}"
             return Verdict(refusal=refusal, version=version)
+        _log.debug("the check of %s has failed: %s", last.subject, child.fault)
         failed.append(last)
 
 
