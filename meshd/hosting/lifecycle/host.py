@@ -53,7 +53,6 @@ from meshd.models.eviction.service import Evictor
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sizes.kv_budget import kv_type_of
 from meshd.models.storage.store import LocalModel, ModelStore
-from meshd.planning.layout import awaited_context
 from meshd.planning.settings import DRAIN_S
 from meshd.planning.spare_plan import disks_have_all, spare_nodes
 from meshd.vocabulary import NodeId, Offer, Residence, SessionId
@@ -328,13 +327,7 @@ class ModelHost:
         return self._has_session_beyond(self._route_tokens())
 
     def _longer_than(self, tokens: int) -> set[SessionId]:
-        """Return the sessions that may need more than ``tokens`` on this node, now or after a failover.
-
-        There are none while a request waits for another model's eviction. That model must first finish its own requests,
-        so its load cannot wait in turn.
-        """
-        if awaited_context(self.roster.directory.members.values(), self.digest):
-            return set()
+        """Return the sessions that may need more than ``tokens`` on this node, now or after a failover."""
         return self.chain.hops.longer_than(tokens) | self.copies.standby.longer_than(tokens)
 
     def _long_sessions(self, fitting_tokens: int) -> frozenset[SessionId]:

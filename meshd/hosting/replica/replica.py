@@ -38,7 +38,7 @@ from meshd.models.sizes.kv_budget import tokens_held
 from meshd.models.storage.store import LocalModel
 from meshd.planning.away import stands_aside
 from meshd.planning.footprint import Sizes
-from meshd.planning.layout import EMPTY, Layout
+from meshd.planning.layout import EMPTY, Layout, awaited_context
 from meshd.planning.node_memory import GpuLedger, MemoryGrants, ModelUse, budget_bytes, divide_memory
 from meshd.planning.settings import ElectionSettings
 from meshd.planning.workspace import FREE_WORKSPACE_BYTES
@@ -251,9 +251,13 @@ class NodeMemory:
         return self.divide()[replica]
 
     def _displaced_by(self, replica: Replica) -> set[SessionId]:
-        """Return the other models' sessions that might not fit once the first engine of ``replica`` has started."""
+        """Return the other models' sessions that might not fit once the first engine of ``replica`` has started.
+
+        A model whose request waits for an eviction does not count. That eviction may in turn wait for this load.
+        """
         shares = {} if replica in self._started else self.divide()
-        return {each for other, size in shares.items() if other is not replica for each in other.outgrowing(size)}
+        others = [other for other in shares if other is not replica and not other.awaits_eviction]
+        return {each for other in others for each in other.outgrowing(shares[other])}
 
     @property
     def _assigned_bytes(self) -> int:
@@ -391,6 +395,11 @@ class Replica:
         if held is None or held == spec.whole or self._config.layers is not None:
             return False
         return Sizes(spec).tokens(held, self.placement.capacity_mb) < spec.context
+
+    @property
+    def awaits_eviction(self) -> bool:
+        """Whether a request for this model waits until another model has been evicted."""
+        return awaited_context(self._roster.directory.members.values(), self._local.spec.digest) > 0
 
     @property
     def interrupted(self) -> bool:
