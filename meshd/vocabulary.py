@@ -543,6 +543,10 @@ class Offer:
             return self.residence.layers
         return self.layers or (self.loading.layers if self.loading else None)
 
+    def is_too_small_for(self, tokens: int) -> bool:
+        """Return whether the node's layers, in memory or as a spare, are known to hold fewer than ``tokens``."""
+        return any(0 < each < tokens for each in (self.kv_tokens, *(spare.kv_tokens for spare in self.spares)))
+
 
 NO_OFFER: Final = Offer()
 

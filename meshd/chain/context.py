@@ -30,7 +30,7 @@ from meshd.models.sizes.kv_budget import (
 from meshd.planning.node_memory import legacy_context_limit
 from meshd.reconnect import RECONNECT_TIMEOUT_S
 from meshd.status import coverage
-from meshd.vocabulary import Q8, LayerRange, ModelSpec, NodeId, Offer, Spare
+from meshd.vocabulary import Q8, Advert, LayerRange, ModelSpec, NodeId, Offer, Spare
 
 # A context below this many tokens counts as short, because it is too small for documents and coding agents.
 SHORT_CONTEXT_TOKENS: Final = 32_768
@@ -186,15 +186,24 @@ def _gaps(directory: Directory, digest: str, num_layers: int) -> list[LayerRange
     return coverage.missing((layers for _, layers in _loaded(directory, digest)), LayerRange(0, max(num_layers, 1)))
 
 
-def _evictable_models(directory: Directory, nodes: Collection[NodeId]) -> set[tuple[NodeId, str]]:
-    """Return the digests of the other models that ``nodes`` can evict for a long request, each with its node."""
-    return {
-        (advert.node_id, offer.digest)
-        for advert in (directory.members[node].advert for node in nodes)
-        for offer in advert.offers
-        if offer.digest != advert.offer.digest and (offer.layers or offer.loading)
-        if offer.evicts_for_context and offer.residence and offer.residence.movable
-    }
+def _can_evict_for(
+    tokens: int, directory: Directory, nodes: Collection[NodeId], *, besides: Collection[tuple[NodeId, str]] = ()
+) -> bool:
+    """Return whether some of ``nodes`` are too small for ``tokens``, and each of those has another model to evict.
+
+    The models in ``besides``, which are pairs of a node and a digest, do not count.
+    """
+
+    def can_evict(advert: Advert) -> bool:
+        others = (offer for offer in advert.offers if offer.digest != advert.offer.digest)
+        loaded = (
+            each for each in others if (each.layers or each.loading) and each.residence and each.residence.movable
+        )
+        return any(each.evicts_for_context and (advert.node_id, each.digest) not in besides for each in loaded)
+
+    adverts = (directory.members[node].advert for node in nodes)
+    too_small = [advert for advert in adverts if advert.offer.is_too_small_for(tokens)]
+    return bool(too_small) and all(map(can_evict, too_small))
 
 
 def _other_models_in(directory: Directory, nodes: Collection[NodeId], *, or_loading: bool) -> set[tuple[NodeId, str]]:
@@ -264,7 +273,7 @@ class AnnouncedContext:
         Returns False if there is no route to go by, because the model is idle or was never loaded.
         """
         tokens, nodes = best_route(directory, spec)
-        can_evict = self.held > 0 and bool(_evictable_models(directory, nodes) - self._other_models)
+        can_evict = self.held > 0 and _can_evict_for(self._tokens, directory, nodes, besides=self._other_models)
         if self._nodes and not self._is_broken(directory):
             if not can_evict:
                 self._tokens = min(self._tokens, max(tokens, self._lasting_tokens(directory, spec)))
@@ -313,7 +322,7 @@ class AnnouncedContext:
         cause = f"{describe_gone(gone, addresses=False)}: {remedy(gone)}" if gone else "others may return"
         is_passing = was_announced and (may_return or bool(directory.loads(spec.digest)))
         is_planned = needed <= self._planned() and bool(_gaps(directory, spec.digest, spec.num_layers))
-        can_evict = bool(_evictable_models(directory, nodes))
+        can_evict = _can_evict_for(needed, directory, nodes)
         return KvShortage(f"the nodes that are left {left}; {cause}", is_passing or can_evict, is_planned, can_evict)
 
     def _gone(self, directory: Directory) -> bool:

@@ -15,7 +15,7 @@ from meshd.directory import Directory, Member
 from meshd.planning.footprint import Footprint
 from meshd.planning.room import RoomDevice
 from meshd.status.coverage import counts
-from meshd.vocabulary import Advert, Demand, LayerRange, NodeId, Offer
+from meshd.vocabulary import Advert, Demand, LayerRange, NodeId
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -203,14 +203,9 @@ def _model(digest: str, members: list[Member], footprint: Footprint | None) -> P
         can_spare=frozenset(m.node_id for m in members if m.advert.offer.can_spare),
         has_spares=frozenset(m.node_id for m in members if m.advert.offer.spares),
         cannot_spare=frozenset(m.node_id for m in members if m.advert.offer.no_spare),
-        short_of_kv=frozenset(m.node_id for m in members if _holds_less(m.advert.offer, awaited)),
+        short_of_kv=frozenset(m.node_id for m in members if m.advert.offer.is_too_small_for(awaited)),
         has_lost_context=any(m.advert.offer.held_context for m in members),
     )
-
-
-def _holds_less(offer: Offer, tokens: int) -> bool:
-    """Return whether a node's layers, in memory or as a spare, hold fewer than ``tokens``."""
-    return any(0 < each < tokens for each in (offer.kv_tokens, *(spare.kv_tokens for spare in offer.spares)))
 
 
 def _part(member: Member, *, judged: bool) -> ModelPart | None:

@@ -103,6 +103,11 @@ def test_a_long_request_waits_only_for_a_model_that_its_node_will_evict(other, w
     assert (shortage.is_passing, shortage.awaits_eviction) == (waits, waits)
 
 
+def test_a_long_request_does_not_wait_for_an_eviction_that_would_leave_another_node_too_small():
+    shortage = AnnouncedContext(lambda: 0).shortage(halves(NodeStatus.ALIVE, 1500, EVICTABLE), spec(), 2100, 0.0)
+    assert not shortage.awaits_eviction
+
+
 def test_the_context_is_held_only_as_far_as_it_can_return():
     borrowed = room(1000, lasting=2048), room(869, lasting=1800), room(1800, lasting=1800)
     assert lengths(room(2048, lasting=2048), *borrowed) == [2048, 2048, 1800, 1800]
