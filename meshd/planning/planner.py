@@ -316,11 +316,12 @@ def _yielding_to_default(
 def _unneeded_loads(goal: Layout, before: Layout, default: PlannedModel, nodes: frozenset[NodeId]) -> list[ModelPart]:
     """Return the other models' shards on ``nodes`` that are yet to be loaded, and that no request needs.
 
-    These are surplus replicas and, once the default model serves, all shards of an idle model.
+    These are surplus replicas and, once the default model serves, all shards of an idle model. A model that has never
+    been used is exempt, because an operator may have just ordered its load.
     """
     unneeded = _new_surplus(goal, before, default, nodes)
     if any(part.serving for part in goal.parts if part.digest == default.digest):
-        for other in filter(_is_idle, _others(goal, default)):
+        for other in (each for each in _others(goal, default) if each.used and _is_idle(each)):
             unloaded = [part for part in goal.movable(other) if not (part.serving or part.pinned_by_turn)]
             if any(part.node in nodes for part in unloaded if part not in unneeded):
                 unneeded += [part for part in unloaded if part not in unneeded]

@@ -293,13 +293,20 @@ def test_of_two_replicas_the_one_that_limits_the_default_model_s_context_makes_w
 
 
 @pytest.mark.parametrize(
-    ("chat_demand", "side_demand", "side_replicas"),
-    [(Demand.BUSY, Demand.RECENT, 0), (Demand.BUSY, Demand.WAITING, 1), (Demand.KEPT, Demand.KEPT, 1)],
+    ("chat_demand", "side_demand", "used", "side_replicas"),
+    [
+        (Demand.BUSY, Demand.RECENT, 1, 0),
+        (Demand.BUSY, Demand.WAITING, 1, 1),
+        (Demand.BUSY, Demand.KEPT, 0, 1),
+        (Demand.KEPT, Demand.KEPT, 1, 1),
+    ],
 )
-def test_an_idle_model_does_not_take_the_context_of_a_default_model_in_use(chat_demand, side_demand, side_replicas):
+def test_an_idle_model_does_not_take_the_context_of_a_default_model_in_use(
+    chat_demand, side_demand, used, side_replicas
+):
     chat, device = spec(), RoomDevice("a", 400, 1.0)
     default = PlannedModel("chat", 30, frozenset("a"), Footprint(chat), chat_demand, devices={"a": device})
-    side = model(60, side_demand, position=1)
+    side = model(60, side_demand, used=used, position=1)
     loaded = ModelPart("a", "chat", chat.whole, chat.weight_bytes(chat.whole), serving=True)
     goal = plan(room([device.budget(S) // MB], [default, side], loaded), S)
     assert side.replicas(goal.parts) == side_replicas
