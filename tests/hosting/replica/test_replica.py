@@ -23,6 +23,7 @@ class Holder:
     """A replica whose engine takes a new budget when its pass ends."""
 
     placement = Placement(capacity_mb=1000)
+    awaits_eviction = False
 
     def __init__(self, name, pass_s=0):
         self.footprint = Footprint(parse_hash_model(name).spec)
