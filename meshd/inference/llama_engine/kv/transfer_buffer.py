@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from meshd import system
 from meshd.errors import Busy, EngineFailed
 from meshd.inference.worker.kv.records import SpillFailed, SpillRecord, read_all, spilled
 from meshd.inference.worker.kv.spill_file import SpillFile
@@ -27,6 +28,7 @@ def buffered(chunks: Iterable[bytes], folder: Path, *, in_ram: bool) -> Iterator
     if in_ram:
         queue = deque(chunks)
         yield (queue.popleft() for _ in range(len(queue)))
+        system.trim_heap()  # The allocator would otherwise keep the chunks' memory, which no budget counts.
         return
     with contextlib.closing(SpillFile([folder], "sessions", is_optional=False)) as file:
         records = []
