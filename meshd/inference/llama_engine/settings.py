@@ -47,5 +47,7 @@ class SegmentSettings:
     may_page: bool  # If true, the KV cache is paged unless the model's graph rules that out.
     window: SlidingWindow | None  # A paged cache releases the tokens that have left this window.
     cached: Callable[[], Sequence[int]]  # This returns the sequences of the cached chats, newest first.
-    before_growth: Callable[[], None]  # These two callbacks run before a KV pool grows and after it has been resized.
+    # These three callbacks run before a KV pool grows, while it moves cells, and after it has been resized.
+    before_growth: Callable[[], None]
+    on_move: Callable[[], None]
     after_resize: Callable[[PoolResize], None]

@@ -20,6 +20,7 @@ from __future__ import annotations
 import platform
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -104,11 +105,13 @@ class LlamaStage:
     block_rows = PASS_ROWS
     # The stage calls this during long computations to show that it is not stuck (`worker.stage.ProgressReporter`).
     on_progress: Callable[[], None] = staticmethod(lambda: None)
-    # The stage calls this between reads of weights from disk (`worker.stage.InterruptibleStage`).
+    # The stage calls these three so that the worker can free memory (`worker.stage.InterruptibleStage`).
     between_reads: Callable[[], None] = staticmethod(lambda: None)
+    between_moves: Callable[[], None] = staticmethod(lambda: None)
     should_abort: Callable[[], bool] = staticmethod(lambda: False)
     # The stage calls this before it raises `ExactnessLost`.
     on_exactness_lost: Callable[[], None] = staticmethod(lambda: None)
+    _is_between_passes = False
 
     def __init__(
         self,
@@ -201,6 +204,7 @@ class LlamaStage:
             precise=precise,
             cached=lambda: self.memory.sequences.cached(),  # noqa: PLW0108  # The budget is created later.
             before_growth=self._before_growth,
+            on_move=self._on_move,
             after_resize=lambda resize: self.after_resize(resize),  # noqa: PLW0108  # The callback is assigned later.
             may_page=plan.may_page and supports(Feature.PAGED_CACHE),
             window=plan.window,
@@ -377,6 +381,20 @@ class LlamaStage:
         self.before_growth()
         self._fit_weights()
 
+    @contextmanager
+    def _moving_kv(self) -> Iterator[None]:
+        """Allow `between_moves` in this block, which must lie outside the passes of a step."""
+        self._is_between_passes = True
+        try:
+            yield
+        finally:
+            self._is_between_passes = False
+
+    def _on_move(self) -> None:
+        self.on_progress()
+        if self._is_between_passes:
+            self.between_moves()
+
     def _fit_weights(self) -> None:
         if self.disk is not None:
             self.disk.cache.resize(self._weights_space_bytes and self._weight_cache_bytes_for(self._widest_rows))
@@ -437,8 +455,7 @@ class LlamaStage:
                 self._redo(layers, item, logits=logits)
             if item.state.have < item.start:
                 raise NeedRows(item.state.have)
-            if item.start < item.whole_prompt_len:
-                self.memory.reserve(layers, item.whole_prompt_len, item.start, item.state.sequence)
+        self._prepare_step(layers, items)
         # In the last stage, requesting hidden states makes llama.cpp return logits for every token, and a batch with an
         # image or on a GPU has hundreds. If such a step needs no output, request an empty set of logits instead.
         ends = layers.end == self.num_layers
@@ -457,6 +474,14 @@ class LlamaStage:
             item.state.have = item.start + item.n
         nothing: Array = np.empty((0, self.vocab_size if logits else self.hidden_size), np.float32)
         return [joined_outputs([nothing, *parts]) for parts in found.values()]
+
+    def _prepare_step(self, layers: LayerRange, items: Sequence[Item]) -> None:
+        """Make space in the KV pools before the first pass, while weights can still be shed for it. Raises Busy."""
+        with self._moving_kv():
+            for item in items:
+                if item.start < item.whole_prompt_len:
+                    self.memory.reserve(layers, item.whole_prompt_len, item.start, item.state.sequence)
+            self.memory.prepare_step(layers, {item.state.own_sequence(): item.n for item in items if item.n})
 
     def _prepare_pass(self, items: Sequence[Item]) -> None:
         """Take the checkpoints that are due, and free the memory that a pass needs. Raises Busy."""
@@ -711,6 +736,10 @@ class LlamaStage:
         return self.memory.reserved_bytes
 
     @property
+    def unallocated_bytes(self) -> int:
+        return self.memory.unallocated_bytes
+
+    @property
     def fixed_bytes(self) -> int:
         return self.memory.kv_bytes - kv_bytes_after_states(self.memory.kv_bytes, self.plan.state_bytes)
 
@@ -727,10 +756,12 @@ class LlamaStage:
 
     def expect(self, layers: LayerRange, tokens: int) -> None:
         self.memory.sequences.tidy()
-        self.memory.reserve(layers, tokens, 0)
+        with self._moving_kv():
+            self.memory.reserve(layers, tokens, 0)
 
     def shrink(self) -> None:
-        self.memory.shrink()
+        with self._moving_kv():
+            self.memory.shrink()
 
 
 def _in_equal_passes(items: Sequence[Item], most_rows: int) -> Iterator[list[Item]]:

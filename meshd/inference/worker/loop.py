@@ -174,6 +174,7 @@ class Loop:
         self.memory = MemoryLimits(stage, self._ledger, self._sessions, vitals, head=self._head, copies=self._copies)
         if isinstance(stage, InterruptibleStage):
             stage.between_reads = partial(self._between_reads, stage)
+            stage.between_moves = partial(self._between_moves, stage)
             stage.should_abort = partial(self._poll_in_prefill, stage)
         if kept is not None:
             self._resume(kept)
@@ -222,6 +223,8 @@ class Loop:
 
     def receive(self, arrivals: Sequence[WorkerCall | Withdrawn]) -> None:
         """Queue the calls that need computation, and reply to the others at once."""
+        # Ceilings go first. Another call may be slow, and may take a newer ceiling that these must not replace.
+        arrivals = sorted(arrivals, key=lambda each: isinstance(each, Withdrawn) or not _is_ceiling(each.message))
         for are_runs, alike in groupby(arrivals, _is_run):
             # A step that was precomputed is answered immediately. Buffer those replies, and send them in one write.
             with self._answers.corked() if are_runs else nullcontext():
@@ -246,13 +249,17 @@ class Loop:
         if self._from_disk:
             self._take_ceilings(stage)
 
+    def _between_moves(self, stage: InterruptibleStage) -> None:
+        self._take_ceilings(stage)
+        self.memory.shed_during_move()
+
     def _poll_in_prefill(self, stage: InterruptibleStage) -> bool:
         """Take the new ceilings, and return whether the running pass must be aborted to follow them."""
         self._take_ceilings(stage)
         return self.memory.is_aborting
 
     def _take_ceilings(self, stage: InterruptibleStage) -> None:
-        for call in self._answers.take_early(lambda message: message.kind == messages.SetCeiling.KIND):
+        for call in self._answers.take_early(_is_ceiling):
             self.memory.set_ceiling_within_pass(messages.SetCeiling.read_untrusted(call.message).ceiling, stage)
             self._vitals.publish()
             self._answers.reply(call.number)
@@ -725,6 +732,10 @@ class Loop:
         ask = messages.LmHead.read_untrusted(message)
         _check_rows(ask.n, max_logit_rows(self._stage.vocab_size))
         return self._stage.lm_head(self._codec.residual_untrusted(ask.rows, ask.n))
+
+
+def _is_ceiling(message: Message) -> bool:
+    return message.kind == messages.SetCeiling.KIND
 
 
 def _is_run(arrival: WorkerCall | Withdrawn) -> bool:

@@ -156,6 +156,17 @@ class MemoryLimits:
         if self._may_abort and self._can_free() and ceiling.session_bytes < self._vitals.resident:
             self._aborted_for = ceiling
 
+    def shed_during_move(self) -> None:
+        """Shed weights for `ceiling` while the stage moves KV, because nothing can be evicted until it has finished."""
+        if self.ceiling is None:
+            return
+        self._ledger.ceiling = self.ceiling.less(self._head.resident_bytes if self._head else 0)
+        self._ledger.fit_weights()
+        reported_bytes = self._vitals.resident
+        self._report_resident()
+        if self._vitals.resident != reported_bytes:  # The next ceiling is computed from this figure.
+            self._vitals.publish()
+
     def _can_free(self) -> bool:
         pool = self._pool
         return pool is not None and (self._ledger.evictable_bytes > 0 or pool.shed_bytes < pool.sheddable_bytes)
@@ -223,7 +234,8 @@ class MemoryLimits:
 
     def _resident_bytes_without_weights(self) -> int:
         head_bytes = self._head.resident_bytes if self._head else 0
-        return self._ledger.held_bytes - self._sessions.unfilled_bytes + head_bytes
+        unallocated_bytes = max(self._sessions.unfilled_bytes, self._pool.unallocated_bytes if self._pool else 0)
+        return self._ledger.held_bytes - unallocated_bytes + head_bytes
 
     def _after_resize(self, resize: PoolResize) -> None:
         self._vitals.resizes = (*self._vitals.resizes, resize)[-_REPORTED_RESIZES:]

@@ -198,6 +198,11 @@ class PooledStage(Protocol):
         ...
 
     @property
+    def unallocated_bytes(self) -> int:
+        """The part of `reserved_bytes` that a resize in progress has yet to allocate."""
+        ...
+
+    @property
     def fixed_bytes(self) -> int:
         """The bytes of the KV budget that recurrent states take, however small the pool is."""
         ...
@@ -243,7 +248,7 @@ class PooledStage(Protocol):
     def shed_weights(self, size_bytes: int) -> None:
         """Free ``size_bytes`` by streaming weights from disk, and begin to load again those that are no longer needed.
 
-        This must not be called during a step.
+        During a step, only `InterruptibleStage.between_moves` may call this.
         """
 
     def expect(self, layers: LayerRange, tokens: int) -> None:
@@ -281,13 +286,15 @@ class ProgressReporter(Protocol):
 
 @runtime_checkable
 class InterruptibleStage(Protocol):
-    """A stage that lets the worker export KV and free memory in the middle of a slow forward pass.
+    """A stage that lets the worker export KV and free memory in the middle of a slow step.
 
     It calls ``between_reads`` while it reads weights from disk. A prefill also polls ``should_abort``. If that returns
-    true, the step raises and is rolled back.
+    true, the step raises and is rolled back. It calls ``between_moves`` while it resizes or compacts a KV pool. Weights
+    may then be shed, but no state may be evicted.
     """
 
     between_reads: Callable[[], None]
+    between_moves: Callable[[], None]
     should_abort: Callable[[], bool]
 
     def trim_weights(self, size_bytes: int) -> None:

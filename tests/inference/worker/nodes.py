@@ -70,6 +70,7 @@ class Pool:
     blocks = None
     after_resize = None
     pool_bytes = BUDGET
+    unallocated_bytes = 0
     fixed_bytes = 0
     checkpoint_bytes = 0
     checkpoint_places = None

@@ -520,7 +520,7 @@ def test_only_a_copy_overtakes_a_pass_and_only_one_from_the_disk(from_disk) -> N
 
 def test_a_pass_from_the_disk_frees_its_cached_weights_for_a_new_ceiling() -> None:
     class StreamingStage(CountingStage):
-        between_reads = should_abort = staticmethod(lambda: None)
+        between_reads = between_moves = should_abort = staticmethod(lambda: None)
         trim_weights = Mock()
 
         def step(self, *arguments, **options):

@@ -53,7 +53,8 @@ class PoolShape:
 
     ``passing`` is a scratch sequence that no session uses. ``attention_span`` is the sliding window size, or 0.
     ``cached`` returns the sequences of the cached chats, newest first. ``before_growth`` may evict any of them, and is
-    called once `CellPool.cells` and `CellPool.cached_lengths` have their new values. Growing beyond
+    called once `CellPool.cells` and `CellPool.cached_lengths` have their new values. ``on_move`` is called for each
+    chunk of cells that moves, and before new cells are allocated. It must leave the pool as it is. Growing beyond
     ``fitting_cells`` pushes weights off a GPU, so the pool does that only when it must. ``first_cells`` caps the
     initial size.
     """
@@ -64,6 +65,7 @@ class PoolShape:
     recurrent: bool
     cached: Callable[[], Sequence[int]]
     before_growth: Callable[[], None]
+    on_move: Callable[[], None]
     after_resize: Callable[[PoolResize], None]
     fitting_cells: Callable[[], int] = lambda: UNLIMITED_CELLS
     first_cells: int = INITIAL_CELLS
@@ -98,6 +100,7 @@ class CellPool:
         self.soft_limit = self.spare_cells = UNLIMITED_CELLS
         self.cells = min(self._fewest, shape.fitting_cells())
         self.context = new_context(self.cells)
+        self._allocated_cells = self.cells
         # Each cell has a serial number that increases with its index in the pool. llama.cpp may reorder the rows of a
         # pass, so each pass gets its own block of `PASS_ROWS` numbers, and a block always moves as a whole.
         # The cells' serial numbers are indexed by sequence id, then by position.
@@ -122,12 +125,22 @@ class CellPool:
         """The size of the sequences that are stored outside the cells."""
         return 0
 
+    @property
+    def unallocated_cells(self) -> int:
+        """The number of cells that a resize in progress has yet to allocate."""
+        return max(0, self.cells - self._allocated_cells)
+
     def shares_prefix(self, _sequence: int, /) -> bool:
         """Whether a session that continues this sequence would share its memory."""
         return False
 
+    def prepare_step(self, rows: Mapping[int, int]) -> None:
+        """Make space for a step that adds this many tokens to each sequence, so that no pass has to. Raises Busy."""
+        if self.used + sum(rows.values()) > self.cells:
+            self.make_space(sum(rows.values()))
+
     def begin(self, _what: Pass, _wanted: Sequence[bool], /) -> None:
-        """Prepare for a pass. Raises Busy."""
+        """Do nothing, because only a paged cache prepares each pass."""
 
     def added(self, sequences: Sequence[int]) -> None:
         """Record that llama.cpp has appended one token per entry of ``sequences``, which may contain duplicates."""
@@ -309,12 +322,14 @@ class CellPool:
                 self.cells = before
 
     def _replace_context(self, former_cells: int) -> None:
+        self._shape.on_move()
         self.context.close()
         try:
             self.context = self._new_context(self.cells)
         except MemoryError:  # Restore the old size. The step that needs more cells will be rejected.
             self.cells = former_cells
             self.context = self._new_context(former_cells)
+        self._allocated_cells = self.cells
 
     def _read_state(self, sequence: int) -> bytes:
         """Return a sequence's serialised recurrent state."""
@@ -353,6 +368,7 @@ class CellPool:
         """Yield the serialised cells of a move, in chunks."""
         context, passing, starts = self.context, self._shape.passing, self._starts(move)
         for start in starts:
+            self._shape.on_move()
             context.share(move.sequence, passing, max(start, move.own), min(move.end, start + starts.step))
             context.share(DROPPED_SEQUENCE, passing, 0, 0)
             data = context.read_sequence(passing).tobytes()
@@ -381,6 +397,7 @@ class CellPool:
             self._hand_over(move.sequence)
             serials[move.start : move.own] = self._serials[move.twin][move.start : move.own]
         for data in pieces:
+            self._shape.on_move()
             self._load(passing, data)
             self._hand_over(move.sequence)
         count = move.end - move.own

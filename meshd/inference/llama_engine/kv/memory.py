@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import weakref
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Protocol, cast
 
@@ -156,6 +157,15 @@ class KvMemory(ABC):
 
     # The remaining methods size the pools of cells. Blocks need none of that.
 
+    @property
+    def unallocated_bytes(self) -> int:
+        """The bytes that `reserved_bytes` includes, but which a resize in progress has yet to allocate."""
+        return 0
+
+    def prepare_step(self, _layers: LayerRange, _rows: Mapping[int, int], /) -> None:
+        """Make space for a step that adds this many tokens to each sequence. Raises Busy."""
+        return
+
     def reserve(self, _layers: LayerRange, _tokens: int, _have: int, _sequence: int | None = None, /) -> None:
         """Make space for the session with this sequence to grow to a number of tokens. Raises Busy."""
         return
@@ -205,6 +215,14 @@ class CellMemory(KvMemory):
 
     def require_space(self, _rows: int, /) -> None:
         """Do nothing, because a pool raises Busy itself when it is full."""
+
+    @property
+    def unallocated_bytes(self) -> int:
+        return max(pool.unallocated_cells for pool in self.segments.pools()) * self.cost.lasting_bytes
+
+    def prepare_step(self, layers: LayerRange, rows: Mapping[int, int], /) -> None:
+        for pool in self.segments.pools(layers):
+            pool.prepare_step(rows)
 
     def reserve(self, layers: LayerRange, tokens: int, have: int, sequence: int | None = None, /) -> None:
         # The session gets 25 % of headroom. Growing later would stall decode, by 0.5 s at 4,096 cells with SmolLM2.

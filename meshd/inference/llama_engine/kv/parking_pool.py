@@ -2,7 +2,7 @@
 
 The cells hold the running sessions and the chats that `chats_to_park` spares. So neither attention nor a resize takes
 longer as more chats are cached. A sequence has its first tokens in cells and the rest in blocks, from where its next
-pass loads them. A replicated cache is restored in the same way, so its blocks are adopted.
+step loads them. A replicated cache is restored in the same way, so its blocks are adopted.
 
 Recurrent states always stay in llama.cpp. The module is single-threaded.
 """
@@ -22,7 +22,6 @@ from meshd.errors import Busy, EngineFailed
 from meshd.inference.llama_engine.conformance.assumptions import Feature
 from meshd.inference.llama_engine.conformance.verdict import supports
 from meshd.inference.llama_engine.ggml import Array
-from meshd.inference.llama_engine.graph.passes import Pass
 from meshd.inference.llama_engine.kv.cell_pool import DROPPED_SEQUENCE, KV_CELL_GRANULARITY, CellPool, PoolShape
 from meshd.inference.llama_engine.kv.inferred_format import RangeFormat
 from meshd.inference.llama_engine.kv.sequence_tables import SequenceTables
@@ -128,10 +127,11 @@ class ParkingPool(CellPool):
         if self._parked:
             self._parked.forget(sequence, start)
 
-    def begin(self, what: Pass, _wanted: Sequence[bool]) -> None:
-        """Load the parked tokens of a pass's sequences. Raises Busy."""
-        for sequence in filter(self._in_blocks, dict.fromkeys(what.sequences)):
-            self.expect(len(what.sequences) + self._in_blocks(sequence) // 4, sequence)
+    def prepare_step(self, rows: Mapping[int, int]) -> None:
+        """Also load the parked tokens of the step's sequences."""
+        for sequence in filter(self._in_blocks, rows):
+            self.expect(sum(rows.values()) + self._in_blocks(sequence) // 4, sequence)
+        super().prepare_step(rows)
 
     def expect(self, rows: int, sequence: int | None = None) -> None:
         """Park the cached chats that are due, and make space for ``sequence`` with ``rows`` more tokens. Raises Busy."""
@@ -199,6 +199,7 @@ class ParkingPool(CellPool):
         step = KV_CELL_GRANULARITY if self._shape.attention_span else self._window_cells
         try:
             for start, end in _chunks(0, tokens, min(step, self._window_cells)):
+                self._shape.on_move()
                 planes = self._read_cells(sequence, start, end)
                 table.write(start, end, {layer: planes[block].ravel().data for block, layer in self._stored_layers})
         except Busy:
@@ -210,6 +211,7 @@ class ParkingPool(CellPool):
         """Move a sequence's parked tokens before position ``end`` into free cells. Raises Busy."""
         table = self._tables[sequence]
         for start, stop in _chunks(self._in_cells(sequence), end, self._load_tokens):
+            self._shape.on_move()
             planes = {block: table.read(layer, start, stop) for block, layer in self._stored_layers}
             self._write_passing(self._layout().join(start, stop - start, planes, {}), end - start)
             self._hand_over(sequence)

@@ -72,6 +72,7 @@ class PlainKv(SegmentKv):
             recurrent=self.is_recurrent,
             cached=settings.cached,
             before_growth=settings.before_growth,
+            on_move=settings.on_move,
             after_resize=settings.after_resize,
             fitting_cells=self._weights.fitting_cells,
             first_cells=self._weights.first_cells,

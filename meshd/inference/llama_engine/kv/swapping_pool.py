@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -101,6 +101,10 @@ class SwappingPool(CellPool):
         needed = rows + (0 if sequence is None else self._tokens.get(sequence, 0))
         if min(needed, self.most_cells) > self.cells:
             self._resize(self._grown_size(needed))
+
+    def prepare_step(self, rows: Mapping[int, int]) -> None:
+        for sequence, own_rows in rows.items():
+            self.expect(own_rows, sequence)
 
     def make_space(self, rows: int) -> None:
         self.expect(rows, self._present)

@@ -401,6 +401,10 @@ class KvLedger:
             self._evict(lambda: -self._bytes_left_after_failover(), self._order(Use.COPY), why)
         self._make_space(0, self._order(since=since, failover=failover), why)
         self._limit_stage(0)
+        self.fit_weights()
+
+    def fit_weights(self) -> None:
+        """Shed the weights whose memory the KV takes, and load the others again."""
         if self._stage:
             self._stage.shed_weights(self._planned_shed_bytes + self.forced_shed_bytes)
 
