@@ -79,6 +79,8 @@ def start(home):
     """Start the nodes with the model, and return its context."""
     for device in home.devices:
         home.room.start(device.name)
+    # `meshd run` would start a node of its own, outside the cgroup, if the device's node did not respond yet.
+    until(lambda: home.devices[0].get("/status"), "the node's start")
     assert not checks.eventually(lambda: checks.strangers(home))
     done = home.devices[0].meshd("run", CHAT)
     assert not done.returncode, done.stderr
