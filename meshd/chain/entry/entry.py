@@ -276,9 +276,9 @@ class Entry:
         served = self._parts.served
         if self._nursery is not None and (spec := served.spec) is not None:
             self._context.follow(directory, spec, trio.current_time())
-            self._too_long = {
-                key: each for key, each in self._too_long.items() if each > best_route(directory, spec)[0]
-            }
+            if self._too_long:
+                most_tokens = best_route(directory, spec)[0]
+                self._too_long = {key: each for key, each in self._too_long.items() if each > most_tokens}
             if (self._context.held, self._awaited_context) != (served.held_context, served.awaited_context):
                 self._context_timer.cancel()
 
