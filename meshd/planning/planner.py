@@ -60,7 +60,7 @@ def plan(layout: Layout, settings: ElectionSettings) -> Layout:
     covered = [model for model in wanted if model.replicas(layout.parts)]
     goal = _strengthen(_replicate(layout, covered, settings), covered, settings)
     for model in wanted:
-        goal = goal.changed(without=_surplus_in_failover(goal, layout, model))
+        goal = goal.changed(without=_unneeded_loads_in_failover(goal, layout, model))
         goal = goal.changed(without=_idle_beside_long_request(goal, model))
     default = next((model for model in covered if model.position == 0), None)
     if default is None:
@@ -265,7 +265,7 @@ def _resumed(
     return _adding(layout, model, footprint, back)
 
 
-def _surplus_in_failover(goal: Layout, before: Layout, model: PlannedModel) -> list[ModelPart]:
+def _unneeded_loads_in_failover(goal: Layout, before: Layout, model: PlannedModel) -> list[ModelPart]:
     """Return the unneeded shards that the plan adds beside the spares of a default model that has lost some layers.
 
     Its requests need that memory. The model's planned context does not show this, because it ignores spares.
