@@ -63,6 +63,14 @@ class Segment:
         """The segment's currently loaded llama.cpp model."""
         return self.kv.pool.context.model
 
+    def fit_pass(self, layers: LayerRange, rows: int, wanted: list[bool] | None) -> None:
+        """Enlarge the batch size, if necessary, for a `run` with this many rows. Raises Busy."""
+        self.kv.fit_pass(rows, sum(self._outputs(layers, rows, wanted)))
+
+    def _outputs(self, layers: LayerRange, rows: int, wanted: list[bool] | None) -> list[bool]:
+        """Return the flags of the rows for which llama.cpp must compute the segment's last layer."""
+        return [layers.end >= self.layers.end] * rows if wanted is None else wanted
+
     def run(
         self,
         what: Pass,
@@ -73,7 +81,7 @@ class Segment:
         head_only: bool = False,
         hidden: bool = False,
     ) -> Array:
-        """Run one forward pass through this segment's part of ``layers``. Raises Busy.
+        """Run one forward pass through this segment's part of ``layers``, after `fit_pass`. Raises Busy.
 
         Returns the hidden states, or, if ``wanted`` is given, the logits of the rows that it flags. If ``head_only`` is
         true, ``rows`` is already the last layer's output. If ``hidden`` is true, each row's final hidden state is
@@ -85,9 +93,7 @@ class Segment:
             ids = np.clip(np.rint(rows[:, -1] / ID_UNIT), 0, self.model.vocabulary - 1)
             what = replace(what, tokens=ids.astype(int).tolist())
         logits = wanted is not None
-        # llama.cpp computes the segment's last layer only for the rows that are flagged as outputs.
-        outputs = [end == self.layers.end] * len(rows) if wanted is None else wanted
-        self.kv.fit_pass(len(rows), sum(outputs))
+        outputs = self._outputs(layers, len(rows), wanted)
         stops = self.weights.can_stop_at(end)
         part = self.blocks.part(start, end, skips=self.kv.skips_layers, stops=stops, logits=logits, hidden=hidden)
         out = self.kv.run(what, part, rows, outputs)

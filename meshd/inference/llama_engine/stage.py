@@ -345,7 +345,8 @@ class LlamaStage:
         return self._empty_state(layers)
 
     def resize_kv(self, kv_bytes: int) -> None:
-        self.memory.resize(kv_bytes)
+        with self._moving_kv():
+            self.memory.resize(kv_bytes)
 
     def limit_caches(self, spare_bytes: int, memory_bytes: int) -> None:
         """Limit the KV pools and the cache of streamed weights (`worker.stage.PooledStage`)."""
@@ -383,7 +384,7 @@ class LlamaStage:
 
     @contextmanager
     def _moving_kv(self) -> Iterator[None]:
-        """Allow `between_moves` in this block, which must lie outside the passes of a step."""
+        """Allow `between_moves` in this block, which must lie outside a forward pass."""
         self._is_between_passes = True
         try:
             yield
@@ -448,7 +449,8 @@ class LlamaStage:
 
     def step(self, layers: LayerRange, items: Sequence[Item], *, logits: bool) -> list[Array]:
         self.memory.sequences.tidy()
-        self.memory.fit_logs()
+        with self._moving_kv():
+            self.memory.fit_logs()
         for item in items:
             item.state.truncate(item.start)
             if item.state.overshot and item.state.have == item.start:
@@ -656,6 +658,10 @@ class LlamaStage:
         if after_node is None and len(rows) > MAX_DECODE_ROWS:
             after_node = self._advance
         self.on_progress()
+        wanted_of = {each: wanted if each.layers.end >= layers.end else None for each in self._segments.of(layers)}
+        with self._moving_kv():  # A pass that is larger than any before moves the cells into a new context.
+            for segment, here in wanted_of.items():
+                segment.fit_pass(layers, len(rows), here)
         with self._products.lock, self._backend.abortable(after_node):
             what = Pass(
                 sequences=sequences,
@@ -671,8 +677,7 @@ class LlamaStage:
                     if item.state.defers and item.has_draft_tokens
                 },
             )
-            for segment in self._segments.of(layers):
-                here = wanted if segment.layers.end >= layers.end else None
+            for segment, here in wanted_of.items():
                 rows = segment.run(what, layers, rows, here, **how)
         return rows
 

@@ -141,7 +141,11 @@ class MemoryLimits:
         if self._head is not None:
             spare = ceiling.less(self._ledger.sessions_bytes)
             self._head.follow(spare, now, is_idle=not (is_busy or self._sessions), make_space=make_space)
-        self._ledger.ceiling = ceiling.less(self._head.resident_bytes if self._head else 0)
+        self._ledger.ceiling = ceiling.less(self._resident_head_bytes)
+
+    @property
+    def _resident_head_bytes(self) -> int:
+        return self._head.resident_bytes if self._head else 0
 
     def set_ceiling_within_pass(self, ceiling: Ceiling, stage: InterruptibleStage) -> None:
         """Free cached weights for a new ceiling, because other programs cannot wait for the end of a slow pass.
@@ -160,7 +164,7 @@ class MemoryLimits:
         """Shed weights for `ceiling` while the stage moves KV, because nothing can be evicted until it has finished."""
         if self.ceiling is None:
             return
-        self._ledger.ceiling = self.ceiling.less(self._head.resident_bytes if self._head else 0)
+        self._ledger.ceiling = self.ceiling.less(self._resident_head_bytes)
         self._ledger.fit_weights()
         reported_bytes = self._vitals.resident
         self._report_resident()
@@ -233,9 +237,8 @@ class MemoryLimits:
         self._vitals.evictable = self._ledger.evictable_bytes + max(0, weights_bytes)
 
     def _resident_bytes_without_weights(self) -> int:
-        head_bytes = self._head.resident_bytes if self._head else 0
         unallocated_bytes = max(self._sessions.unfilled_bytes, self._pool.unallocated_bytes if self._pool else 0)
-        return self._ledger.held_bytes - unallocated_bytes + head_bytes
+        return self._ledger.held_bytes - unallocated_bytes + self._resident_head_bytes
 
     def _after_resize(self, resize: PoolResize) -> None:
         self._vitals.resizes = (*self._vitals.resizes, resize)[-_REPORTED_RESIZES:]

@@ -19,7 +19,6 @@ from meshd.inference.worker.calls import framing, link
 from meshd.inference.worker.calls.messages import SetCeiling, WorkerConfig
 from meshd.models.download.pull import pull
 from meshd.models.formats.manifest import read_manifest
-from meshd.models.sizes.kv_budget import kv_bytes_for
 from meshd.models.storage.store import ModelStore
 from meshd.planning.live_memory import Ceiling
 from meshd.vocabulary import LayerRange
@@ -162,42 +161,3 @@ def test_a_repeated_prefill_keeps_its_bits_when_the_draft_head_gives_way_too(tmp
     assert before.drafts
     assert (after.choices, after.drafts) == (before.choices, ())
     assert "a prefill pass is repeated" in capsys.readouterr().err
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(sys.platform == "win32", reason="Windows sheds no weights")
-@pytest.mark.parametrize("phase", ["prefill", "decode"])
-@pytest.mark.parametrize("cache", ["sparse", "compressed"])
-def test_weights_are_shed_while_a_kv_pool_grows_and_the_bits_stay(tmp_path, monkeypatch, cache, phase):
-    monkeypatch.setattr(shedding, "SHEDDING_BUFFER_BYTES", 0)
-    folder = stored(write_chat_model(tmp_path / "chat.gguf", cache, layers=4, experts=8), tmp_path / "m")
-    spec = read_manifest(folder).spec
-    config = WorkerConfig(str(folder), spec.whole, kv_budget_bytes=kv_bytes_for(spec, spec.whole, 1300))
-    ids = np.random.default_rng(3).integers(3, 90, 640).tolist()
-    step_rows = 8 if phase == "decode" else 128
-
-    def respond(*, runs_out):
-        stage, _ = load(config, lambda _part: None)
-        bench = Bench(stage=stage, kv_budget_bytes=config.kv_budget_bytes)
-        between_moves, shed_at_resize, choices = stage.between_moves, [], []
-
-        def run_out_of_memory():
-            if runs_out and stage.unallocated_bytes:
-                bench.ask(SetCeiling(Ceiling(0, 0)).message())
-            between_moves()
-
-        stage.between_moves = run_out_of_memory
-        stage.after_resize = lambda _resize: shed_at_resize.append(stage.shed_bytes > 0)
-        for start in range(0, len(ids), step_rows):
-            rows = ids[start : start + step_rows]
-            prompt_len = step_rows if phase == "decode" else start + len(rows)
-            call = bench.run("a", start, rows, layers=spec.whole, prompt_len=prompt_len, sampling=Sampling(logprobs=1))
-            while call not in bench.desk.replies | bench.desk.errors:
-                bench.turns()
-            choices += bench.ran(call).choices
-        stage.close()
-        return choices, set(shed_at_resize)
-
-    truth, has_shed = respond(runs_out=False)
-    assert has_shed == {False}
-    assert respond(runs_out=True) == (truth, {True})

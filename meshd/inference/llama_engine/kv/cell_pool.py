@@ -100,7 +100,6 @@ class CellPool:
         self.soft_limit = self.spare_cells = UNLIMITED_CELLS
         self.cells = min(self._fewest, shape.fitting_cells())
         self.context = new_context(self.cells)
-        self._allocated_cells = self.cells
         # Each cell has a serial number that increases with its index in the pool. llama.cpp may reorder the rows of a
         # pass, so each pass gets its own block of `PASS_ROWS` numbers, and a block always moves as a whole.
         # The cells' serial numbers are indexed by sequence id, then by position.
@@ -128,7 +127,7 @@ class CellPool:
     @property
     def unallocated_cells(self) -> int:
         """The number of cells that a resize in progress has yet to allocate."""
-        return max(0, self.cells - self._allocated_cells)
+        return max(0, self.cells - self.context.cells)
 
     def shares_prefix(self, _sequence: int, /) -> bool:
         """Whether a session that continues this sequence would share its memory."""
@@ -329,7 +328,6 @@ class CellPool:
         except MemoryError:  # Restore the old size. The step that needs more cells will be rejected.
             self.cells = former_cells
             self.context = self._new_context(former_cells)
-        self._allocated_cells = self.cells
 
     def _read_state(self, sequence: int) -> bytes:
         """Return a sequence's serialised recurrent state."""
