@@ -518,6 +518,24 @@ def test_only_a_copy_overtakes_a_pass_and_only_one_from_the_disk(from_disk) -> N
     assert bench.loop.wait_s() == 0
 
 
+def test_a_ceiling_that_arrives_during_a_slow_call_is_not_replaced_by_an_older_one():
+    class MovingStage(CountingStage):
+        between_reads = between_moves = should_abort = staticmethod(lambda: None)
+        trim_weights = Mock()
+
+        def resize_kv(self, _kv_bytes):
+            bench.ask(messages.SetCeiling(newer).message())
+            self.between_moves()
+
+    older, newer = Ceiling(9000, 9000), Ceiling(5000, 5000)
+    bench = Bench(stage=MovingStage())
+    bench.ask(messages.ResizeKv(50_000).message())
+    bench.ask(messages.SetCeiling(older).message())
+    bench.turns()
+    assert not bench.desk.errors
+    assert bench.loop.memory.ceiling == newer
+
+
 def test_a_pass_from_the_disk_frees_its_cached_weights_for_a_new_ceiling() -> None:
     class StreamingStage(CountingStage):
         between_reads = between_moves = should_abort = staticmethod(lambda: None)
