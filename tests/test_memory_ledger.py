@@ -31,7 +31,7 @@ from tests.api.attachments.pdfs import pdf
 from tests.chain.replication.rooms import virtual
 from tests.inference.text.tokenizers_on_disk import byte_level
 
-WORKS = ("pdf", "grammar", "long text", "image", "load", "pull", "trial run", "body")
+WORKS = ("pdf", "grammar", "long text", "image", "projector", "load", "pull", "trial run", "body")
 GRAMMAR = AnswerGrammar("start: @part0", (Subgrammar("regex", "a+", "response_format"),))
 
 
@@ -84,6 +84,13 @@ async def errors_of_all(folder, ledger):
                 running.cancel_scope.cancel()
         raise refusal
 
+    async def lend_projector():
+        served = MagicMock(engine=None)
+        served.local.projector.size_bytes = 10 * MB
+        vision = VisionService(*(MagicMock(),) * 3, served=served, threads=1, keep_s=0, log_line=print)
+        async with vision._encoder_memory():
+            await trio.lowlevel.checkpoint()
+
     async def load():
         local = LocalModel(parse_hash_model("hash:2").spec)
         placement = Placement(capacity_mb=1000, offer=MagicMock())
@@ -105,6 +112,7 @@ async def errors_of_all(folder, ledger):
             lambda: compiler.grammar(GRAMMAR),
             lambda: text.encode("a word " * 160_000),
             decode_image,
+            lend_projector,
             load,
             pull,
             lambda: run_trial(TrialJob(folder), background, print),
