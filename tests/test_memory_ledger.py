@@ -57,6 +57,38 @@ class RefusingLedger(MemoryLedger):
             self.measured(0)
 
 
+async def decode_image():
+    image = io.BytesIO()
+    Image.new("RGB", (8, 8)).save(image, "PNG")
+    vision = VisionService(*(MagicMock(),) * 3, served=MagicMock(), threads=1, keep_s=0, log_line=print)
+    async with trio.open_nursery() as running:
+        running.start_soon(vision.run)
+        await wait_all_tasks_blocked()
+        try:
+            await vision._decode(image.getvalue())
+            return
+        except MeshdError as error:
+            refusal = error
+        finally:
+            running.cancel_scope.cancel()
+    raise refusal
+
+
+async def lend_projector():
+    served = MagicMock(engine=None)
+    served.local.projector.size_bytes = 10 * MB
+    vision = VisionService(*(MagicMock(),) * 3, served=served, threads=1, keep_s=0, log_line=print)
+    async with vision._encoder_memory():
+        await trio.lowlevel.checkpoint()
+
+
+async def load():
+    local = LocalModel(parse_hash_model("hash:2").spec)
+    placement = Placement(capacity_mb=1000, offer=MagicMock())
+    parts = dict.fromkeys(("weights", "integrity", "roster", "kv_bytes", "kv"))
+    await StageLoader(Config(), local, placement, None, **parts)._await_memory(local.spec.whole, print)
+
+
 async def errors_of_all(folder, ledger):
     """Do each of the `WORKS`, and return the errors that mention memory."""
 
@@ -67,35 +99,6 @@ async def errors_of_all(folder, ledger):
     async def hold_body():
         with budget.share("", 20 * MB):
             await trio.lowlevel.checkpoint()
-
-    async def decode_image():
-        image = io.BytesIO()
-        Image.new("RGB", (8, 8)).save(image, "PNG")
-        vision = VisionService(*(MagicMock(),) * 3, served=MagicMock(), threads=1, keep_s=0, log_line=print)
-        async with trio.open_nursery() as running:
-            running.start_soon(vision.run)
-            await wait_all_tasks_blocked()
-            try:
-                await vision._decode(image.getvalue())
-                return
-            except MeshdError as error:
-                refusal = error
-            finally:
-                running.cancel_scope.cancel()
-        raise refusal
-
-    async def lend_projector():
-        served = MagicMock(engine=None)
-        served.local.projector.size_bytes = 10 * MB
-        vision = VisionService(*(MagicMock(),) * 3, served=served, threads=1, keep_s=0, log_line=print)
-        async with vision._encoder_memory():
-            await trio.lowlevel.checkpoint()
-
-    async def load():
-        local = LocalModel(parse_hash_model("hash:2").spec)
-        placement = Placement(capacity_mb=1000, offer=MagicMock())
-        parts = dict.fromkeys(("weights", "integrity", "roster", "kv_bytes", "kv"))
-        await StageLoader(Config(), local, placement, None, **parts)._await_memory(local.spec.whole, print)
 
     LEDGER.set(ledger)
     budget = MemoryBudget(100 * MB, "memory")
