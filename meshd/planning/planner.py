@@ -15,7 +15,7 @@ carries out the node's own part. A room with one model follows the same steps, b
    or a longer context. For a longer context, it also takes free memory beside them. While it is in use, no idle
    model or surplus replica is loaded that would shorten that context, or any beside its spares during a failover.
 7. If no other holder of the default model can stand in for some node, another node loads a shard beside its own models,
-   and so keeps a spare. That outranks a longer context.
+   and so keeps a spare. That outranks a longer context, and idle models that were last used before the default model.
 8. While a request waits for KV cache memory, idle models are evicted from the nodes that are too small for it.
 
 `assign` partitions the layers in every step, but ranges that are already on disk are kept unless a new partition is
@@ -70,7 +70,8 @@ def plan(layout: Layout, settings: ElectionSettings) -> Layout:
         return protected
     # Of a model's two replicas only one can make way, so protection may need the one that was to go for context.
     unextended = extended.changed(adding=(goal.parts - extended.parts) & layout.parts)
-    return _protect_default(unextended, layout, default, settings) or extended
+    protected = _protect_default(unextended, layout, default, settings)
+    return protected or _protect_by_evicting_stale(extended, layout, default, settings)
 
 
 def layout_if_requested(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout | None:
@@ -139,7 +140,7 @@ def _cover(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> L
     after = _with_replica(layout, model, victims, settings)
     if after is None and model.overflows and _whole_if_asked(layout, model, settings) is None:
         after = _overflowing(layout, model, victims, settings)
-    if after is None:
+    if after is None or _is_stale_reload_harmful(layout, after, model, settings):
         return layout
     if any(part.pinned_by_turn and part.digest != model.digest for part in layout.parts - after.parts):
         # A shard that must be evicted is still within its guaranteed time in memory. The nodes are reserved for the
@@ -372,6 +373,34 @@ def _protect_default(goal: Layout, before: Layout, default: PlannedModel, settin
         if after := _with_harmless_shard(rest, default, node, settings):
             return after if all(part.serving for part in rest.parts) else goal
     return None
+
+
+def _protect_by_evicting_stale(
+    goal: Layout, before: Layout, default: PlannedModel, settings: ElectionSettings
+) -> Layout:
+    """Evict stale models, least recently used first, if that makes space for the shard of `_protect_default`."""
+    removed: list[ModelPart] = []
+    for other in _others(goal, default):
+        if _is_stale(other, default) and not any(part.pinned_by_turn for part in goal.movable(other)):
+            removed += goal.movable(other)
+            if protected := _protect_default(goal.changed(without=removed), before, default, settings):
+                return _restored(protected, reversed(removed))
+    return goal
+
+
+def _is_stale(model: PlannedModel, default: PlannedModel) -> bool:
+    """Return whether a model has not been used recently, and the default model has been used since.
+
+    A model that has never been used is not stale, because an operator may have just ordered its load.
+    """
+    return model.demand is Demand.KEPT and not model.dedicated and 0 < model.used < default.used
+
+
+def _is_stale_reload_harmful(before: Layout, after: Layout, model: PlannedModel, settings: ElectionSettings) -> bool:
+    """Return whether ``after`` loads a stale model at the cost of the default model's last standby."""
+    defaults = (other for other in before.models if other.position == 0 and _is_stale(model, other))
+    is_harmful = any(_is_protected(before, default) and not _is_protected(after, default) for default in defaults)
+    return is_harmful and settings.target_replicas > 1
 
 
 def _is_protected(layout: Layout, model: PlannedModel) -> bool:

@@ -379,6 +379,42 @@ def test_a_holder_that_cannot_keep_a_needed_spare_is_no_protection(layers, canno
     assert plan(goal, S) == goal
 
 
+def full_standby(default_used, **side):
+    """Return a room in which the only replicas of two other models fill node "b". Model 4 was used before model 5."""
+    models = [
+        model(12, can_spare=frozenset("b"), used=default_used),
+        model(4, position=1, **{"used": 1, **side}),
+        model(5, position=2, used=3),
+    ]
+    return room([12, 9], models, whole("a", 12), whole("b", 4), whole("b", 5))
+
+
+@pytest.mark.parametrize("default_used", [2, 4])
+def test_the_least_recently_used_model_makes_way_for_that_shard_until_it_is_requested(default_used):
+    goal = plan(full_standby(default_used), S)
+    assert goal.of_node("b") == {"12": LayerRange(8, 12), "5": LayerRange(0, 5)}
+    assert plan(goal, S) == goal
+    loaded = replace(goal, parts=frozenset(replace(part, serving=True) for part in goal.parts))
+    assert plan(loaded, S) == loaded
+    requested = replace(loaded, models=full_standby(default_used, demand=Demand.WAITING).models)
+    assert plan(requested, S).of_node("b") == {"4": LayerRange(0, 4), "5": LayerRange(0, 5)}
+
+
+@pytest.mark.parametrize(
+    "layout",
+    [
+        full_standby(0),
+        full_standby(2, demand=Demand.RECENT),
+        full_standby(2, used=0),
+        full_standby(2, dedicated=True),
+        full_standby(4).changed(without=[whole("a", 12)], adding=[whole("a", 12, serving=False)]),
+    ],
+    ids=["default unused", "in use", "never used", "dedicated", "still loading"],
+)
+def test_no_other_only_replica_makes_way_for_that_shard(layout):
+    assert plan(layout, S) == layout
+
+
 def test_a_surplus_replica_makes_way_for_that_shard_and_stays_away():
     models = [model(12, can_spare=frozenset("b")), model(3, position=1)]
     kept = room([15, 3], models, whole("a", 12), whole("a", 3))

@@ -9,6 +9,7 @@ import trio
 from meshd.background_policy import Activity
 from meshd.chain.recovery import ReplacementPolicy
 from meshd.chain.replication.service import CopyService
+from meshd.election.demand import RECENT_S
 from meshd.errors import Busy
 from meshd.hosting.spares import service
 from meshd.hosting.spares.spare_store import SpareStore
@@ -430,4 +431,25 @@ async def test_a_node_that_holds_another_model_protects_the_default_model(script
     assert script.room.replicas(4)
     wish = await answer_during(script, small, large.kill)
     assert on_disk(wish.final)
+    assert max(each["replayed_tokens"] for each in wish.final["recoveries"]) <= 16
+
+
+@story
+async def test_an_idle_model_makes_way_for_the_protection_of_the_default_model(script):
+    large = script.add(150, *SPARES, models=(A, 4))
+    await script.until(lambda: script.room.replicas(A))
+    small = script.add(55, *SPARES, models=(A, 4))
+    await script.until(lambda: small.host)
+    for _ in range(2):
+        await script.answered(small, 4)
+        await trio.sleep(RECENT_S / 2)
+        await script.answered(large, A)
+        assert script.room.replicas(4)
+        assert not spares(small)
+        await script.until(lambda: spares(small), RECENT_S)
+        for _ in range(120):
+            assert spares(small)
+            assert not script.room.replicas(4)
+            await trio.sleep(1)
+    wish = await answer_during(script, small, large.kill)
     assert max(each["replayed_tokens"] for each in wish.final["recoveries"]) <= 16
