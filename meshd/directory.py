@@ -257,6 +257,14 @@ class Directory:
         """Return a view of the directory in which each member's ``advert.offer`` describes the model ``digest``."""
         return Directory(self.self_id, {key: m.focused(digest) for key, m in self.members.items()}, self.version)
 
+    def presuming_admitted(self, nodes: Container[NodeId]) -> Directory:
+        """Return a view of the directory in which ``nodes`` count as admitted, unless they have been rejected."""
+        members = {
+            key: replace(member, admitted=True) if key in nodes and member.admitted is None else member
+            for key, member in self.members.items()
+        }
+        return Directory(self.self_id, members, self.version)
+
     def get(self, node_id: NodeId) -> Member | None:
         return self.members.get(node_id)
 

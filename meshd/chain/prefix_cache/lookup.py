@@ -309,12 +309,17 @@ class StateLookup:
         return [spare for spare in self._served.spares.values() if spare is not engine and spare.info.layout == layout]
 
     async def _peers_parts(self, engine: Engine, opening: Opening, wanted: Transcript, have: int) -> list[KvLocation]:
-        """Return the matching KV state on the other replicas of a session's layers, and in a failover on spares too."""
+        """Return the matching KV state on the other replicas of a session's layers, and in a failover on spares too.
+
+        A failover also asks the nodes of its route that this node has yet to probe. The entry node has admitted them, and
+        the chat itself may leave them no memory for a probe.
+        """
         directory, info, now = self._roster.directory, engine.info, trio.current_time()
         layers = opening.layers
+        if hop := self._hops.hop(opening.session, layers):
+            directory = directory.presuming_admitted(hop.neighbours)
         stages = holders(directory, info.spec.digest, layers)
-        if self._hops.hop(opening.session, layers) is not None:
-            stages += spares_of(directory, info.spec.digest, layers)
+        stages += spares_of(directory, info.spec.digest, layers) if hop else []
         self._slow_until = {node: until for node, until in self._slow_until.items() if now < until}
         skipped = () if self._is_failover(opening) else self._slow_until
         peers = {
