@@ -547,9 +547,13 @@ class SpareService:
         has_sessions = self._served.engine is not None and self._served.engine.health().sessions > 0
         draining = (peer for peer in directory.peers if peer.is_draining and peer.is_present and has_sessions)
         finishing = [layers for peer in draining if (layers := peer.advert.offer.layers)]
+        # A peer may be too full for this node's probe, with a chat that needs this node's memory to finish.
+        unprobed = (peer.advert.offer for peer in directory.peers if peer.admitted is None and peer.is_available)
+        pending = [offer.layers for offer in unprobed if offer.layers and offer.digest == self._local.spec.digest]
         for spare in self._spares.values():
             if spare.engine is not None:
-                is_awaited = self._is_awaited(spare) and bool(missing([*self._held(), *finishing], spare.layers))
+                is_lost = bool(missing([*self._held(), *finishing, *pending], spare.layers))
+                is_awaited = self._is_awaited(spare) and is_lost
                 is_needed = is_awaited or trio.current_time() < spare.awake_until
                 spare.engine.stand_by(not is_needed)
 
