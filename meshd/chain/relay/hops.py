@@ -143,6 +143,7 @@ class _SessionHops:
         "prepares_until",
         "queues",
         "rank",
+        "saved_tokens",
         "swap",
         "transcript",
     )
@@ -152,6 +153,7 @@ class _SessionHops:
         self.rank = rank
         self.queues = False
         self.swap = _SwapState.NOT_STARTED
+        self.saved_tokens = 0  # The session had this length when it was last saved for being too long for this node.
         self.paused: list[Compute] = []  # These forward passes wait for the end of the running swap.
         self.hear(now)
         self.prepares_until = -math.inf  # A route that is prepared for a migration gets no messages until this time.
@@ -514,7 +516,7 @@ class HopTable:
             passing = bool(detail) and self.reclaim(step.reserve_tokens)
             if detail and state is not None and state.entry == step.plan.entry:
                 _stop_unused_spares(state, step, now)
-            freed += self._vacate_unused_spares(now) if detail else []
+            freed += self._on_outgrown(step.session, now, queues=step.plan.queues) if detail else []
         if detail:
             ahead = passing and why is LossReason.FULL and state is not None and state.is_ahead()
             lost = Lost(step.session, step.attempt, self.self_id, step.layers, why, detail, passing, ahead)
@@ -695,7 +697,20 @@ class HopTable:
         if isinstance(job, TakeOver) and not passing:
             return hop.restored(job.ticket, 0, now)
         failed = hop.failed(job.ticket, LossReason.FULL, detail, now, passing=passing, ahead=state.is_ahead())
-        return [*self._vacate_unused_spares(now), *failed]
+        return [*self._on_outgrown(job.session, now, queues=state.queues), *failed]
+
+    def _on_outgrown(self, session: SessionId, now: float, *, queues: bool) -> list[Effect]:
+        """Free the unused spares for a session that is too long for this node, and save it if it ``queues`` here.
+
+        Such a session fills the engine's memory and computes nothing, so the engine would soon evict it for any request
+        or probe. It is saved only once at each length, although its entry node retries several times a second.
+        """
+        effects = self._vacate_unused_spares(now)
+        state = self._sessions.get(session)
+        if state is None or not (queues and self._needs_swap_out(state)):
+            return effects
+        saved_tokens, state.saved_tokens = state.saved_tokens, max(holder.final for holder in state.holders)
+        return effects if saved_tokens == state.saved_tokens else [*effects, *self._swap_out(session)]
 
     def _needs_merge(self, state: _SessionHops, hop: HopSession) -> bool:
         """Return whether a session's hops in one engine exceed its budget, although one hop for all of them would fit."""

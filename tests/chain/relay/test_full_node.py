@@ -52,6 +52,21 @@ def test_a_node_that_is_freeing_memory_for_the_chat_is_worth_waiting_for(is_spar
     assert reports(table.receive(longer, B, 0.0)) == {(True, not is_spare_replicated)}
 
 
+def test_a_chat_that_has_outgrown_the_node_is_saved_once_it_has_no_other_route():
+    table = survivor(is_spare_replicated=False)
+    table.held = structs.replace(table.held, layers=MIDDLE, kv_tokens=LONG.reserve_tokens)
+    table.is_swappable = lambda _hop: True
+    saves = []
+    for attempt, queues in enumerate((False, True, True), LONG.attempt + 1):
+        longer = changed(
+            LONG, attempt=attempt, start=LONG.n, n=1, reserve_tokens=LONG.reserve_tokens + 1, queues=queues
+        )
+        saves.append(table.receive(longer, B, 0.0).count(SwapOut(SESSION)))
+        table.swapped_out(SESSION)
+        table.tick(0.0)
+    assert saves == [0, 1, 0]
+
+
 def test_every_hop_of_a_preempted_chat_gives_the_same_advice():
     table = survivor(is_spare_replicated=False)
     table.is_swappable = lambda _hop: True
