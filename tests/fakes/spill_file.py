@@ -1,6 +1,10 @@
 """A spill file without a disk or threads, for the simulators."""
 
+from unittest import mock
+
+from meshd.inference.worker.kv import replication
 from meshd.inference.worker.kv.records import SpillRecord
+from meshd.inference.worker.kv.replication import WorkerReplication
 
 
 class MemorySpillFile:
@@ -23,3 +27,12 @@ class MemorySpillFile:
         """Stand in for the methods that wait for the disk or manage its space."""
 
     check = flush = free = release_memory = trim = _do_nothing
+
+
+def spilling():
+    """Return a context in which every new engine of this process gets a `MemorySpillFile`."""
+
+    def with_spill_file(*arguments, **options):
+        return WorkerReplication(*arguments, **options | {"file": MemorySpillFile()})
+
+    return mock.patch.object(replication, "WorkerReplication", with_spill_file)

@@ -9,8 +9,11 @@ import trio
 from meshd.chain.context import CONTEXT_HOLD_S
 from meshd.chain.replication.sender import PROTECTED_LAG_TOKENS
 from meshd.inference import model_kv
+from meshd.inference.engine import Ran
+from meshd.inference.worker.kv.ledger import IDLE_S
 from meshd.planning.spare_memory import SharedKv
 from meshd.vocabulary import MB
+from tests.fakes.spill_file import spilling
 from tests.sim.whole.asking import administer, call
 from tests.sim.whole.long_chats import LongScript, advertised
 from tests.sim.whole.models import story
@@ -59,6 +62,46 @@ async def test_a_chat_that_outgrows_the_survivor_gets_an_error_that_names_the_lo
         assert f"only {entry.engine.info.kv_tokens} tokens" in attempt.message
         assert f"{other.name} held layers" in attempt.message
         assert trio.current_time() - attempt.began < 12
+
+
+async def outgrow_the_survivor(script, *, tokens_left, load_s):
+    """Restart a node during a chat that has ``tokens_left`` on the survivor, and return its longest stall in seconds."""
+    recomputed = []
+
+    def count(run, ran):
+        if isinstance(ran, Ran) and not run.emit:
+            recomputed.append(run.n)
+
+    async def restart():
+        entry.host.chain.steps.subscribe(count)
+        await other.kill()
+        await trio.sleep(2)
+        other.disk.fastest_s = other.disk.slowest_s = load_s
+        script._start(other)
+        await trio.sleep(4)
+        other.host.chain.steps.subscribe(count)
+
+    with spilling():
+        entry, other = await script.build(HALVES, spares=True)
+        surviving = (await call(entry, "/mesh/hive"))["context_after_failure"]
+        attempt = await script.chat(entry, (surviving - tokens_left) / script.context, restart, tokens=tokens_left + 40)
+    assert 0 < sum(recomputed) <= PROTECTED_LAG_TOKENS
+    return max(each["stall_ms"] for each in attempt.wish.final["recoveries"]) / 1000
+
+
+@long_story
+async def test_a_returned_node_fetches_the_chat_from_a_survivor_that_is_too_full_for_its_probe(script):
+    await outgrow_the_survivor(script, tokens_left=20, load_s=1)
+
+
+@long_story
+async def test_a_returned_node_keeps_its_context_until_it_has_probed_the_survivor(script):
+    assert await outgrow_the_survivor(script, tokens_left=80, load_s=1) < 2
+
+
+@long_story
+async def test_a_chat_that_waits_long_for_the_returned_node_is_not_lost_to_its_probe(script):
+    assert await outgrow_the_survivor(script, tokens_left=20, load_s=20) > IDLE_S
 
 
 @long_story

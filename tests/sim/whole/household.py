@@ -15,11 +15,9 @@ from unittest import mock
 import trio
 
 from meshd.inference import model_kv
-from meshd.inference.worker.kv import replication
-from meshd.inference.worker.kv.replication import WorkerReplication
 from meshd.models import hash_model
 from meshd.planning.spare_memory import SharedKv
-from tests.fakes.spill_file import MemorySpillFile
+from tests.fakes.spill_file import spilling
 from tests.household import apps
 from tests.household.history import Disturbance, Step, Turn, history_of
 from tests.household.invariants import Circumstances, Violation, judge_recovery, judge_response
@@ -108,13 +106,10 @@ class HouseholdScript(LongScript):
             own_bytes = sizes["spec"].weight_bytes(sizes["own"]) if sizes["own"] else 0
             return SharedKv(**sizes | {"sheddable_bytes": int(_SHEDDABLE_SHARE * own_bytes)})
 
-        def with_spill_file(*arguments: Any, **options: Any) -> WorkerReplication:
-            return WorkerReplication(*arguments, **options | {"file": MemorySpillFile()})
-
         with (
             mock.patch.object(hash_model, "CONTEXT", CONTEXT),
             mock.patch.object(model_kv, "SharedKv", with_shedding),
-            mock.patch.object(replication, "WorkerReplication", with_spill_file),
+            spilling(),
         ):
             await super().main()
 
