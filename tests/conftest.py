@@ -67,12 +67,17 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 class Files(LoadScopeScheduling):  # type: ignore[misc]  # has no types
-    """What `pytest -n` runs side by side: files; but rooms of daemons are one scope, because two rooms at once would take each
-    other's processors and judge each other slow."""
+    """The scheduler of `pytest -n`, which runs files in parallel.
+
+    All rooms of daemons are one scope, because two rooms at once would take each other's CPUs and judge each other slow.
+    Each simulator test is a scope of its own, because they share nothing and one of their files takes minutes.
+    """
 
     def _split_scope(self, nodeid: str) -> str:
         file = nodeid.partition("::")[0]
-        return "rooms" if _has_rooms(file) else file
+        if _has_rooms(file):
+            return "rooms"
+        return nodeid if file.startswith("tests/sim/") else file
 
 
 @cache
