@@ -616,11 +616,12 @@ class HopTable:
     def _too_long(self, step: Step) -> str:
         """Return why the session exceeds this node's KV cache even alone, or "" if it may fit.
 
-        A subset of the layers can hold more tokens, and existing reservations remain valid when the budget shrinks.
+        A subset of the layers can hold more tokens, and existing reservations remain valid when the budget shrinks. A hop
+        that the engine has refused has none, and would otherwise preempt other sessions at each retry, in vain.
         """
         held = self._held_for(step.plan.route[0])
         hop = self.hop(step.session, step.layers)
-        if hop is not None and step.reserve_tokens <= hop.reserved:
+        if hop is not None and (hop.have or hop.computing) and step.reserve_tokens <= hop.reserved:
             return ""
         if held is not None and step.layers == held.layers and 0 < held.kv_tokens < step.reserve_tokens:
             return f"this node holds {held.kv_tokens} tokens, not {step.reserve_tokens}"

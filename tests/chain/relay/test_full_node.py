@@ -67,6 +67,17 @@ def test_a_chat_that_has_outgrown_the_node_is_saved_once_it_has_no_other_route()
     assert saves == [0, 1, 0]
 
 
+def test_a_chat_that_could_not_run_even_alone_preempts_no_other():
+    table = hops()
+    too_long = changed(LONG, session=OLDER.session, rank=OLDER.plan.rank)
+    table.settle(compute(table.receive(too_long, A, 0.0)), FULL, 0.0)
+    table.held = structs.replace(table.held, layers=MIDDLE, kv_tokens=LONG.reserve_tokens - 1)
+    table.settle(compute(table.receive(changed(STEP, rank=9), A, 0.0)), Ran(), 0.0)
+    ((_, lost),) = sent(table.receive(changed(too_long, attempt=LONG.attempt + 1), A, 0.0))
+    assert (lost.session, lost.why) == (OLDER.session, LossReason.FULL)
+    assert table.hop(SESSION, MIDDLE).have == STEP.end
+
+
 def test_every_hop_of_a_preempted_chat_gives_the_same_advice():
     table = survivor(is_spare_replicated=False)
     table.is_swappable = lambda _hop: True
