@@ -22,7 +22,7 @@ from typing import Final
 
 import trio
 
-from meshd.chain.messages import ChainMessage, Fill, LossReason, Step, read_untrusted
+from meshd.chain.messages import ChainMessage, End, Fill, LossReason, Step, read_untrusted
 from meshd.errors import BadFrame, LinkLost, MeshdError
 from meshd.links.cork import CORK
 from meshd.links.interface import LinkReplaced, Links, Message, Stream
@@ -124,8 +124,13 @@ class SessionStreams:
             self._start(place, outbox)
         if bulk and isinstance(message, _WITH_ROWS):
             outbox.sequel = _continuation(message)
-        if outbox.offer(message):
-            return
+        if not outbox.offer(message):
+            self._enqueue(to, outbox, message)
+        # The peer stops reading this stream after an `End`, and would miss the step of a request that returns to it.
+        if isinstance(message, End):
+            self._drop(place, outbox)
+
+    def _enqueue(self, to: NodeId, outbox: _Outbox, message: ChainMessage) -> None:
         try:
             outbox.put.send_nowait(message)
             outbox.waiting += 1

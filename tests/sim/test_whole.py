@@ -104,6 +104,11 @@ def test_a_step_right_behind_a_question_about_its_progress_is_not_lost() -> None
 
 
 @pytest.mark.slow
+def test_a_step_right_behind_the_end_of_an_earlier_attempt_is_not_lost() -> None:
+    assert all(row["answered"] for row in _run(159657216, 1, *WIFI))
+
+
+@pytest.mark.slow
 def test_a_request_that_has_just_begun_on_a_spare_moves_to_the_returned_node_at_once() -> None:
     assert all(row["back to memory"] for row in _run(41593188, 1, *WIFI))
 
