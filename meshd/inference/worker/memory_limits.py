@@ -119,6 +119,8 @@ class MemoryLimits:
         """Free the memory beyond `ceiling`. This must not be called during a pass."""
         self.is_ceiling_pending = False
         self._free_beyond(self.ceiling, now, is_busy=is_busy)
+        if self.ceiling is not None and self.ceiling.cache_bytes < self._vitals.resident:
+            system.trim_heap()  # The allocator keeps the buffers of earlier KV transfers, which no budget counts.
 
     def divide_ceiling(self, now: float, *, is_busy: bool) -> None:
         """Divide `ceiling` anew between the draft head and the ledger, which may unload or reload the head."""

@@ -453,6 +453,17 @@ def test_a_daemon_that_disconnects_during_an_adjustment_ends_the_loop(monkeypatc
     assert not bench.desk.errors
 
 
+@pytest.mark.parametrize(("cache_bytes", "trims"), [(10**9, 0), (0, 1)])
+def test_a_worker_above_its_ceiling_returns_its_free_heap(monkeypatch, cache_bytes, trims):
+    bench = Bench()
+    bench.run("a", 0, [1] * 20)
+    bench.turns()
+    monkeypatch.setattr("meshd.system.trim_heap", trim_heap := Mock())
+    bench.ask(messages.SetCeiling(Ceiling(cache_bytes, 10**9)).message())
+    bench.turns()
+    assert trim_heap.call_count == trims
+
+
 @pytest.mark.parametrize(
     ("cache_bytes", "standing", "due"),
     [(0, True, [False, False, True]), (-1, True, [False, True, True]), (-1, False, [False] * 3)],
