@@ -113,3 +113,11 @@ def test_claims_of_who_left_are_forgotten() -> None:
     roster.set_peers([Member(advert(B))])
     roster.set_peers([Member(advert(A))])
     assert roster.build().members[A].claim_ratio is None
+
+
+def test_a_rejected_node_is_never_presumed_admitted() -> None:
+    verdicts = {A: None, B: False}
+    roster = Roster(ME, lambda a: (verdicts[a.node_id], "why"))
+    roster.set_peers([Member(advert(A)), Member(advert(B))])
+    presumed = roster.build().presuming_admitted({A, B})
+    assert [member.node_id for member in presumed.replicas(WHOLE, "d")] == [A]
