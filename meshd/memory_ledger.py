@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final
@@ -27,9 +27,11 @@ WAIT_S: Final = 90.0
 _RETRY_WINDOW_S: Final = 10.0
 _SHORTAGE_GAP_S: Final = 5.0  # A request that waits for KV cache memory asks more often than this.
 _SILENT_WAIT_S: Final = 2.0  # Evicting cached chats takes less than this, so only a longer wait is logged.
-# A node that can obtain less than this is low on memory. The largest chunk of a replicated KV cache takes as much in
-# transit, because its 16 MB are in the daemon's and the worker's memory up to six times.
-_LOW_BYTES: Final = 96 * MB
+# A chunk of a KV cache in transit is in the daemon's and the workers' memory up to this many times.
+_TRANSIT_COPIES: Final = 6
+_MIN_CHUNK_BYTES: Final = MB // 2  # A chunk of this size is always allowed, because it may be what frees memory.
+# A node that can obtain less than this is low on memory. The largest chunk takes as much in transit.
+_LOW_BYTES: Final = _TRANSIT_COPIES * 16 * MB
 
 _log = logging.getLogger(__name__)
 
@@ -56,6 +58,7 @@ class MemoryLedger:
         self._evictable_bytes = 0
         self._helper_bytes = 0
         self._buffer_bytes = 0  # Buffers have taken this much since the last measurement.
+        self._transit_bytes = 0  # The chunks of KV caches in transit may take this much.
         self._refused = -math.inf, 0  # This is the time and the size of the last refused buffer.
         # These are the first and the latest time of a series of conversations that the machine had no memory for.
         self._short_since = self._short_at = -math.inf
@@ -147,6 +150,21 @@ class MemoryLedger:
             self._refused = trio.current_time(), size_bytes
             raise self._refusal(need)
         self._buffer_bytes += size_bytes
+
+    @contextmanager
+    def kv_chunk(self, most_bytes: int) -> Iterator[int]:
+        """Yield the size, up to ``most_bytes``, of a chunk of a KV cache that is in transit during the block.
+
+        A chunk gets at most half of the memory that the others leave. It never waits, so a slow peer delays no other
+        transfer.
+        """
+        share_bytes = (self.obtainable_bytes - self._transit_bytes) / (2 * _TRANSIT_COPIES)
+        size_bytes = int(min(most_bytes, max(_MIN_CHUNK_BYTES, share_bytes)))
+        self._transit_bytes += _TRANSIT_COPIES * size_bytes
+        try:
+            yield size_bytes
+        finally:
+            self._transit_bytes -= _TRANSIT_COPIES * size_bytes
 
     def _refusal(self, need: MemoryNeed) -> Busy:
         free_mb = max(0.0, self._free_bytes - self.owed_bytes) / MB

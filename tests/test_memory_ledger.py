@@ -1,6 +1,7 @@
 """Refuses each of a node's reservations in turn, with the real helper processes."""
 
 import base64
+import contextlib
 import io
 import json
 from unittest.mock import MagicMock
@@ -156,3 +157,22 @@ async def test_a_long_wait_is_logged_once(caplog):
             await trio.sleep(wait_s)
             ledger.measured(32 * MB)
     assert caplog.messages == ["a job of 30 s waits for 32 MB of memory"]
+
+
+def chunks_in_transit(ledger, wanted):
+    with contextlib.ExitStack() as stack:
+        return [stack.enter_context(ledger.kv_chunk(size_bytes)) for size_bytes in wanted]
+
+
+def test_concurrent_kv_chunks_share_the_memory_and_return_it():
+    ledger = MemoryLedger()
+    assert chunks_in_transit(ledger, [16 * MB] * 3) == [16 * MB] * 3
+    ledger.measured(8 * MB, evictable_bytes=40 * MB)
+    for _ in range(2):
+        assert chunks_in_transit(ledger, [4 * MB] * 5) == [4 * MB, 2 * MB, MB, MB // 2, MB // 2]
+
+
+def test_a_node_without_memory_can_still_move_its_kv_caches():
+    ledger = MemoryLedger()
+    ledger.measured(-100 * MB)
+    assert chunks_in_transit(ledger, [4 * MB, 1000]) == [MB // 2, 1000]

@@ -44,6 +44,7 @@ from meshd.inference.misses import NO_MEMORY
 from meshd.inference.schedule import same_ids
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Stream
+from meshd.memory_ledger import ledger
 from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
 
 REPLY_TIMEOUT_S: Final = 0.25  # A lookup normally waits this long for the peers' replies.
@@ -523,10 +524,11 @@ async def _send_state(ask: FetchState, source: _Source, send: _Send, most_bytes:
     """Send the requested state, as far as ``source`` has it."""
     engine, at, size = source.engine, ask.start, _PIECE_BYTES[0]
     while at < source.end:
-        rows = Export(ask.session, ask.layers, ask.part, at, source.end, size, source.session, source.running)
-        made = await engine.export(rows)
-        if not await send(made.piece):
-            return
+        with ledger().kv_chunk(size) as granted:
+            rows = Export(ask.session, ask.layers, ask.part, at, source.end, granted, source.session, source.running)
+            made = await engine.export(rows)
+            if not await send(made.piece):
+                return
         at, size = made.end, min(2 * size, most_bytes)
     if engine.info.snapshot_bytes and ask.start < source.end:
         await export_snapshot(

@@ -21,7 +21,7 @@ _FRAGMENT_BYTES: Final = MAX_FRAGMENT_BYTES // 2
 # Under a bandwidth limit, a fragment holds the data of this interval.
 _LIMITED_FRAGMENT_S: Final = 0.05
 _MAX_UNACKED_FRAGMENTS: Final = 8
-# During prefill, a piece may have this size, unless the sender or the standby is low on memory.
+# During prefill, a piece may have this size, if neither the sender nor the standby is short of memory.
 PREFILL_PIECE_BYTES: Final = 16 * MB
 
 

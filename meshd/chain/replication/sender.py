@@ -45,7 +45,7 @@ from meshd.inference.served import ServedModel
 from meshd.links.codec import MAX_POSITION
 from meshd.links.frame import clip
 from meshd.links.interface import Links, Stream
-from meshd.memory_ledger import is_low_on_memory
+from meshd.memory_ledger import ledger
 from meshd.models.sizes.experts import has_experts
 from meshd.status.coverage import format_ranges, missing
 from meshd.ticks import Rounds
@@ -109,8 +109,8 @@ class _StandbyStream:
 
     @property
     def prefill_piece_bytes(self) -> int:
-        """The largest piece that both nodes have the memory for during prefill."""
-        return PIECE_BYTES[1] if self.is_low_on_memory or is_low_on_memory() else PREFILL_PIECE_BYTES
+        """The largest piece that the standby has the memory for during prefill."""
+        return PIECE_BYTES[1] if self.is_low_on_memory else PREFILL_PIECE_BYTES
 
 
 @dataclass(slots=True)
@@ -639,10 +639,11 @@ class CopySender:
                 )
             source = hop.session, hop.layers, standby.layers
             ask = ExportSnapshot(*source, position, standby.layers.start, SNAPSHOT_PIECE_BYTES)
-            rows = Export(*source, feed.have, min(position, hop.transcript.prompt_len), feed.prefill_piece_bytes)
-            position, made = await export_in_prefill(engine, ask, rows, put)
-            if made is not None:
-                await self._send_rows(one, standby, feed, made)
+            with ledger().kv_chunk(feed.prefill_piece_bytes) as rows_bytes:
+                rows = Export(*source, feed.have, min(position, hop.transcript.prompt_len), rows_bytes)
+                position, made = await export_in_prefill(engine, ask, rows, put)
+                if made is not None:
+                    await self._send_rows(one, standby, feed, made)
             return position
 
     async def _send_snapshot(self, engine: Engine, one: _ReplicatedHop) -> None:
@@ -698,11 +699,9 @@ class CopySender:
             feed.is_low_on_memory = ack.is_low_on_memory
             return
         async with channel.turn:
-            size = _next_piece_bytes(engine, one, standby, channel, end)
-            made = await engine.export(
-                Export(hop.session, hop.layers, standby.layers, feed.have, end, size, one.source)
-            )
-            await self._send_rows(one, standby, feed, made)
+            with ledger().kv_chunk(_next_piece_bytes(engine, one, standby, channel, end)) as size:
+                rows = Export(hop.session, hop.layers, standby.layers, feed.have, end, size, one.source)
+                await self._send_rows(one, standby, feed, await engine.export(rows))
 
     async def _send_rows(self, one: _ReplicatedHop, standby: Hop, feed: _StandbyStream, made: Exported) -> None:
         """Send a standby the exported KV cache of its next tokens."""

@@ -29,6 +29,7 @@ from meshd.inference.engine import Engine, Export, Ran, Run, StorePiece
 from meshd.inference.served import ServedModel
 from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Links, Message, Stream
+from meshd.memory_ledger import ledger
 from meshd.vocabulary import Hop, LayerRange, NodeId, SessionId
 
 # An engine that is about to close may spend at most this long sending its KV cache to other engines. The other replicas
@@ -304,5 +305,6 @@ class CopyService:
                     source=source,
                 )
             while (have := holding.parts[part]) < final:
-                made = await old.export(Export(hop.session, hop.layers, part, have, final, PIECE_BYTES[1], source))
-                holding.parts[part] = await new.store(StorePiece(hop.session, part, have, made.piece))
+                with ledger().kv_chunk(PIECE_BYTES[1]) as size:
+                    made = await old.export(Export(hop.session, hop.layers, part, have, final, size, source))
+                    holding.parts[part] = await new.store(StorePiece(hop.session, part, have, made.piece))

@@ -19,6 +19,7 @@ from meshd.errors import MeshdError, NeedRows
 from meshd.inference.breakpoints import MAX_PREFILL_SNAPSHOT_GAP
 from meshd.inference.engine import Engine, Export, Exported, ExportSnapshot
 from meshd.links.codec import MAX_POSITION
+from meshd.memory_ledger import is_low_on_memory, ledger
 from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import MB, LayerRange, SessionId
 
@@ -132,14 +133,13 @@ async def export_snapshot(
     """
     layer = part.start
     while layer < part.end:
-        made = await engine.export(
-            ExportSnapshot(session, layers, part, position, layer, most_bytes(), source, running)
-        )
-        if layer > part.start and made.end != position:
-            raise NeedRows(made.end)
-        position, layer = made.end, made.next_layer
-        if made.piece:
-            await put(made.piece, position)
+        with ledger().kv_chunk(most_bytes()) as size:
+            made = await engine.export(ExportSnapshot(session, layers, part, position, layer, size, source, running))
+            if layer > part.start and made.end != position:
+                raise NeedRows(made.end)
+            position, layer = made.end, made.next_layer
+            if made.piece:
+                await put(made.piece, position)
     return position
 
 
@@ -149,7 +149,8 @@ async def export_in_prefill(
     """Export a snapshot like `export_snapshot`, together with the KV cache that it needs.
 
     An engine exports only between forward passes, which are long during prefill, so several chunks are requested at
-    once. Returns the snapshot's position and the result of ``rows``, which is None if there is no new token.
+    once, unless the node is low on memory. Returns the snapshot's position and the result of ``rows``, which is None if
+    there is no new token.
     """
     result, new_rows = await _export_together(engine, [ask, rows])
     first = _unwrap(result)
@@ -157,6 +158,7 @@ async def export_in_prefill(
         await put(first.piece, first.end)
     rest = [structs.replace(ask, position=first.end, layer=layer) for layer in first.later_layers]
     count = max(_EXPORT_BATCH_BYTES // max(ask.most_bytes, len(first.piece)), len(rest) // _MAX_EXPORT_BATCHES + 1)
+    count = 1 if is_low_on_memory() else count
     for start in range(0, len(rest), count):
         for made in map(_unwrap, await _export_together(engine, rest[start : start + count])):
             if made.end != first.end:

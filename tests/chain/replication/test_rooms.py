@@ -18,7 +18,8 @@ from meshd.chain.transcript import Transcript
 from meshd.errors import Busy
 from meshd.inference.hash_engine import reference
 from meshd.inference.hash_engine.engine import HashEngine
-from meshd.vocabulary import LayerRange
+from meshd.memory_ledger import LEDGER, MemoryLedger
+from meshd.vocabulary import MB, LayerRange
 from tests.chain.replication.faults import FAULTS, spoil
 from tests.chain.replication.rooms import (
     BACK,
@@ -311,18 +312,36 @@ async def test_a_slow_crowd_is_copied_in_few_pieces(monkeypatch):
     assert 4 * 3 <= len(exports) <= 4 * 6
 
 
+def chunk_limits(monkeypatch, free_bytes):
+    """Give the room's nodes a ledger with this much memory, and return the list that collects their exports' limits."""
+    LEDGER.set(ledger := MemoryLedger())
+    ledger.measured(free_bytes)
+    limits = []
+    export = HashEngine.export
+    monkeypatch.setattr(HashEngine, "export", lambda engine, ask: limits.append(ask.most_bytes) or export(engine, ask))
+    return limits
+
+
 @pytest.mark.parametrize("low_side", [None, "sender", "standby"])
 @virtual
 async def test_a_prefill_is_replicated_in_small_pieces_while_memory_is_low(monkeypatch, low_side):
-    limits = []
-    piece_bytes = sender._piece_bytes
-    monkeypatch.setattr(sender, "_piece_bytes", lambda *given: limits.append(given[2]) or piece_bytes(*given))
-    if low_side:
-        monkeypatch.setattr(f"meshd.chain.replication.{low_side}.is_low_on_memory", lambda: True)
+    limits = chunk_limits(monkeypatch, 48 * MB if low_side == "sender" else 1000 * MB)
+    monkeypatch.setattr("meshd.chain.replication.standby.is_low_on_memory", lambda: low_side == "standby")
     async with room_of(WHOLE) as room:
         await room.add(2, WHOLE, step_ms=100.0)
         await room.ask(ENTRY, over(2, prompt=tuple(range(250)) * 8, max_tokens=2))
-    assert max(limits) == (4 << 20 if low_side else 16 << 20)
+    assert max(limits) == (4 * MB if low_side else 16 * MB)
+
+
+@pytest.mark.usefixtures("disks")
+@virtual
+async def test_a_chat_is_swapped_out_in_small_pieces_while_memory_is_low(monkeypatch):
+    limits = chunk_limits(monkeypatch, 12 * MB)
+    async with room_of(BACK) as room:
+        await room.add(3, FRONT, step_ms=40.0)
+        *_, rows = await fail_over_to_a_full_replica(room, BACK, (3, 1), (3, 2), is_older=True)
+    assert max(rows) <= FEW
+    assert max(limits) == MB
 
 
 @virtual
